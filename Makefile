@@ -61,7 +61,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
-  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls soak vm-test bench lint rustdoc \
+  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test bench lint rustdoc \
   lint-quick fuzz clean test-crates test-kernel test-tc check-machine-demo check-machine-test
 
 help: ## list the targets
@@ -232,6 +232,11 @@ drill: setup build ## run every drill with traffic, on ECMP nodes and then on a 
 drill-controls: build ## run the drills with faults that exceed their guarantees; every drill must fail
 	$(SUDO) target/release/tidegate-lab drill --controls
 
+MINUTES ?= 30
+chaos: setup build ## inject random faults into a pair with all features, and then into three ECMP nodes, for MINUTES=n each
+	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES)
+	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES) --ecmp bird
+
 soak: FAILED_FIRST :=
 soak: PACKAGES += chromium
 soak: build test-all test-browser ## run all tests on the release build without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and thirty minutes of chaos testing
@@ -240,9 +245,8 @@ soak: build test-all test-browser ## run all tests on the release build without 
 	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
 	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ecmp:: ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
 	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
-	$(SUDO) target/release/tidegate-lab chaos
+	$(MAKE) chaos MINUTES=10
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric
-	$(SUDO) target/release/tidegate-lab chaos --ecmp bird
 	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected

@@ -127,6 +127,9 @@ struct ChaosArgs {
     /// Start each round with the server's packets passing through the standby
     #[arg(long)]
     asymmetric: bool,
+    /// Use both hooks, report memory and file descriptors, and give the pair two uplinks, WireGuard and more
+    #[arg(long, conflicts_with = "asymmetric")]
+    soak: bool,
     /// Use three nodes between two BGP routers, with the manual's recipe for this routing daemon
     #[arg(long, value_name = "DAEMON", conflicts_with = "asymmetric")]
     ecmp: Option<tidegate_lab::ecmp::Suite>,
@@ -357,6 +360,7 @@ impl ChaosArgs {
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
             is_asymmetric: self.asymmetric,
+            is_soak: self.soak,
             ecmp: self.ecmp,
             duration: Duration::from_secs(60 * self.minutes),
         };

@@ -13,7 +13,7 @@ use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
 use super::{BenchResult, BenchScale};
 use crate::LabError;
-use crate::sys::{StopFlag, find_binary, read_file};
+use crate::sys::{StopFlag, find_binary, memory_kib};
 
 pub const NAME: &str = "forward_while_listing";
 /// The minimum ratio of the forwarding rate with and without a listing.
@@ -219,13 +219,4 @@ fn kill_and_wait(child: &mut Child) {
     // The child may already have exited. Waiting for our own child cannot fail.
     let _ = child.kill();
     let _ = child.wait();
-}
-
-/// Returns the value of a field of `/proc/PID/status`, in KiB.
-fn memory_kib(pid: i32, field: &str) -> Result<u64, LabError> {
-    let path = PathBuf::from(format!("/proc/{pid}/status"));
-    let status = read_file(&path)?;
-    let value =
-        status.lines().find_map(|l| l.strip_prefix(field)?.split_ascii_whitespace().next()?.parse().ok());
-    value.ok_or_else(|| LabError::CheckFailed(format!("no {field} in {}", path.display())))
 }

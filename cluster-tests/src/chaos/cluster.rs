@@ -6,6 +6,7 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 
 use super::schedule::Role;
+use super::soak::{SoakFeatures, wait_for_virtual_service};
 use super::traffic::ChaosTraffic;
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS, http_get};
@@ -27,9 +28,10 @@ const FORBIDDEN_LOG_MESSAGES: [&str; 5] = [
 ];
 
 /// The cluster under test. It is healthy when `start` returns.
-#[derive(Debug)]
 pub(super) struct ChaosCluster {
     pub(super) traffic: ChaosTraffic,
+    soak: Option<SoakFeatures>,
+    policy: String,
     /// SHA-256 of the last acknowledged policy, or `None` if the outcome of the last apply is unknown.
     expected_policy_sha256: Mutex<Option<String>>,
     restarted_nodes: Mutex<Vec<u32>>,
@@ -55,9 +57,14 @@ impl Roles {
 }
 
 impl ChaosCluster {
-    pub(super) fn start(name: &str, stop: &StopFlag) -> Result<ChaosCluster, LabError> {
+    pub(super) fn start(name: &str, is_soak: bool, stop: &StopFlag) -> Result<ChaosCluster, LabError> {
+        let mut soak: Option<SoakFeatures> = is_soak.then(|| SoakFeatures::new(name)).transpose()?;
+        let mut policy: String =
+            format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_POLICY_TOML}");
         let spec = LabSpec {
-            policy: Some(policy_with_comment("")),
+            policy: Some(policy.clone()),
+            has_mixed_hooks: is_soak,
+            extra_node_config: soak.iter().map(|it| it.credentials.wireguard_node_config()).collect(),
             nodes: 2,
             witness: true,
             prioritize_daemons: true,
@@ -69,10 +76,16 @@ impl ChaosCluster {
         // Start the link impairment relay now. It replaces the sync bridge, and that swap is itself a
         // disruption.
         lab.heal_links()?;
-        let expected_policy_sha256 = Mutex::new(Some(sha256(&policy_with_comment(""))));
+        if let Some(soak) = &mut soak {
+            policy = soak.install(&lab, &policy, stop)?;
+        }
+        let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab)?;
+        soak.iter_mut().try_for_each(|soak| soak.start_traffic(&lab, &mut traffic, stop))?;
         let cluster: ChaosCluster = ChaosCluster {
-            traffic: ChaosTraffic::start(&lab)?,
-            expected_policy_sha256,
+            traffic,
+            soak,
+            expected_policy_sha256: Mutex::new(Some(sha256(&policy))),
+            policy,
             restarted_nodes: Mutex::default(),
             lab,
         };
@@ -100,7 +113,7 @@ impl ChaosCluster {
         member: LabMember<'_>,
         comment: &str,
     ) -> Result<Option<String>, LabError> {
-        let text = policy_with_comment(comment);
+        let text: String = format!("{}\n# {comment}\n", self.policy);
         let path = member.write_file("chaos.toml", &text)?.display().to_string();
         let output = member.tidegate(&["policy", "apply", &path, "--yes"])?;
         // Exit code 5: committed, but not yet enforced by every member.
@@ -141,6 +154,9 @@ impl ChaosCluster {
         deadline.poll_until_ok("the policy in force", || self.policy_mismatch())?;
         self.traffic.wait_for_progress(stop)?;
         self.traffic.wait_for_single_responder(stop)?;
+        if self.soak.is_some() {
+            wait_for_virtual_service(&self.lab, stop)?;
+        }
         verify_sessions(&self.lab, &deadline)
     }
 
@@ -228,10 +244,6 @@ fn health_problem(member: LabMember<'_>) -> Result<Option<String>, LabError> {
             output.stderr.trim_end()
         )
     }))
-}
-
-fn policy_with_comment(comment: &str) -> String {
-    format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_POLICY_TOML}\n# {comment}\n")
 }
 
 fn sha256(text: &str) -> String {

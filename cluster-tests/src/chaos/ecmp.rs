@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use super::cluster::verify_sessions;
-use super::{ChaosOptions, evidence};
+use super::{ChaosOptions, evidence, resources};
 use crate::LabError;
 use crate::ecmp::{BgpSite, Fault, SiteTraffic, Suite, adapt_spec};
 use crate::lab::{Lab, LabSpec};
@@ -15,7 +15,12 @@ const NODES: u32 = 3;
 
 /// Each round has one fault, and in a third of them another node is drained meanwhile. Stops at the first violation.
 pub(super) fn run(options: &ChaosOptions, suite: Suite, stop: &StopFlag) -> Result<(), LabError> {
-    let mut spec = LabSpec { nodes: NODES, capacity: 20_000, ..LabSpec::new(&options.lab_name) };
+    let mut spec = LabSpec {
+        nodes: NODES,
+        capacity: 20_000,
+        has_mixed_hooks: options.is_soak,
+        ..LabSpec::new(&options.lab_name)
+    };
     adapt_spec(&mut spec)?;
     let lab = Lab::up(spec, stop, |_| ())?;
     let mut site = BgpSite::start(&lab, suite, stop)?;
@@ -41,6 +46,9 @@ pub(super) fn run(options: &ChaosOptions, suite: Suite, stop: &StopFlag) -> Resu
                 println!("{} holds all logs and states", directory.display());
                 return Err(error);
             }
+        }
+        if options.is_soak {
+            resources::print_resources(&lab)?;
         }
     }
     Ok(())

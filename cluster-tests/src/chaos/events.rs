@@ -11,7 +11,7 @@ use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
 
 /// Shared context for a set of overlapping events.
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 struct EventContext<'a> {
     cluster: &'a ChaosCluster,
     roles: Roles,

@@ -12,6 +12,8 @@
 //! | `probes` | packets from the addresses that those changes deny |
 //! | `leaks` | the cases in which a node may not have applied such a change |
 //! | `ecmp` | the same test on three nodes between BGP routers |
+//! | `soak` | the features that `--soak` adds to the pair |
+//! | `resources` | the memory and file descriptors of the daemons |
 //! | `evidence` | diagnostics saved after a violation |
 
 mod asymmetry;
@@ -22,7 +24,9 @@ mod evidence;
 mod leaks;
 mod lists;
 mod probes;
+mod resources;
 mod schedule;
+mod soak;
 mod traffic;
 
 use std::io::Write;
@@ -41,6 +45,9 @@ use schedule::{Round, rounds};
 /// detection time of the lab's policy, plus one second.
 const MAX_TRAFFIC_GAP: Duration = Duration::from_secs(3);
 
+/// In a soak, the primary provider fails and returns once in this many rounds.
+const ROUNDS_PER_PROVIDER_OUTAGE: u64 = 8;
+
 /// Parameters of a chaos test run.
 #[derive(Debug, Clone)]
 pub struct ChaosOptions {
@@ -54,6 +61,8 @@ pub struct ChaosOptions {
     pub duration: Duration,
     /// True if each round starts with the two directions on different nodes.
     pub is_asymmetric: bool,
+    /// Uses both hooks and, in the pair, all features at once. Reports the resources after each round.
+    pub is_soak: bool,
     /// Replaces the pair with three ECMP nodes that run this routing daemon.
     pub ecmp: Option<crate::ecmp::Suite>,
 }
@@ -74,7 +83,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         let (cluster, mut lists): (ChaosCluster, ListChecks) = match reusable_cluster.take() {
             Some(reused) => reused,
             None => {
-                let cluster: ChaosCluster = ChaosCluster::start(&options.lab_name, stop)?;
+                let cluster: ChaosCluster = ChaosCluster::start(&options.lab_name, options.is_soak, stop)?;
                 let lists: ListChecks = ListChecks::start(&cluster, stop)?;
                 (cluster, lists)
             }
@@ -85,9 +94,19 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         // The line is completed when the round ends. A closed terminal is not an error.
         let _ = std::io::stdout().flush();
         round_count += 1;
-        match run_round(&cluster, &round, &mut lists, list_rng, options.is_asymmetric, stop) {
+        let result = run_round(&cluster, &round, &mut lists, list_rng, options.is_asymmetric, stop);
+        let has_outage: bool = options.is_soak && number.is_multiple_of(ROUNDS_PER_PROVIDER_OUTAGE);
+        match result.and_then(|outcome| match has_outage {
+            true => {
+                survive_provider_outage(&cluster, stop).map(|()| outcome + ", and then a provider's outage")
+            }
+            false => Ok(outcome),
+        }) {
             Ok(outcome) => {
                 println!(": {outcome}");
+                if options.is_soak {
+                    resources::print_resources(&cluster.lab)?;
+                }
                 reusable_cluster = Some((cluster, lists));
             }
             Err(LabError::Interrupted) => {
@@ -99,7 +118,13 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
                 let evidence_dir =
                     evidence::save_diagnostics(&cluster.lab, &format!("seed-{seed}-turn-{number}"))?;
                 println!("{} holds all logs and states", evidence_dir.display());
-                let flag: &str = if options.is_asymmetric { " --asymmetric" } else { "" };
+                let flag: &str = if options.is_asymmetric {
+                    " --asymmetric"
+                } else if options.is_soak {
+                    " --soak"
+                } else {
+                    ""
+                };
                 println!("again from there: tidegate-lab chaos --seed {seed} --first {number}{flag}");
                 violations.push(format!("turn {number}, {round}: {error}"));
             }
@@ -110,6 +135,13 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         true => Ok(()),
         false => Err(check_failed(format!("seed {seed}: {}", violations.join("\n")))),
     }
+}
+
+fn survive_provider_outage(cluster: &ChaosCluster, stop: &StopFlag) -> Result<(), LabError> {
+    soak::set_primary_uplink(&cluster.lab, false, stop)?;
+    cluster.traffic.wait_for_progress(stop)?;
+    soak::set_primary_uplink(&cluster.lab, true, stop)?;
+    cluster.wait_recovered(stop)
 }
 
 /// Runs one round and waits for the cluster to recover. Returns a summary of the outcome.

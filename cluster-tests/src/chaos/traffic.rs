@@ -120,6 +120,17 @@ impl ChaosTraffic {
         Ok(ChaosTraffic { paths, denied_flow, address_monitors, stall_monitor: StallMonitor::start() })
     }
 
+    pub(super) fn add_path(
+        &mut self,
+        name: &'static str,
+        from: &Netns,
+        to: &Netns,
+        address: SocketAddr,
+    ) -> Result<(), LabError> {
+        self.paths.push(PathTraffic::start(name, from, to, address.into())?);
+        Ok(())
+    }
+
     /// Describes the short connections that have failed, if any.
     pub(super) fn describe_failures(&self) -> Option<String> {
         let failed = self.paths.iter().map(|path| (path.name, path.short_connections.failures()));

@@ -7,9 +7,10 @@ use super::{BgpSite, REMOTE_ADDRESSES};
 use crate::LabError;
 use crate::lab::LabMember;
 use crate::sys::deadline::check_failed;
-use crate::traffic::{EchoStreams, NewFlows, Outage, TcpEcho, UdpEcho};
+use crate::traffic::{EchoStreams, NewFlows, NumberedFlow, Outage, TcpEcho, UdpEcho};
 
 const QUERY_PORT: u16 = 53;
+const DENIED_PORT: u16 = 9;
 const STREAM_PORT: u16 = 7_000;
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Within this time, `follow-ready` repeats its command, and a node withdraws because of a difference.
@@ -44,6 +45,7 @@ impl Fault {
 /// Long connections with and without NAT, and the servers for new flows.
 pub struct SiteTraffic {
     servers: Vec<(EchoStreams, TcpEcho, UdpEcho)>,
+    denied_flow: NumberedFlow,
 }
 
 impl SiteTraffic {
@@ -54,13 +56,15 @@ impl SiteTraffic {
             let streams = EchoStreams::open(client, server, streams, 15, Duration::from_millis(50))?;
             Ok((streams, TcpEcho::start(server, queries)?, UdpEcho::start(server, queries)?))
         });
-        Ok(SiteTraffic { servers: servers.collect::<Result<_, LabError>>()? })
+        let denied = SocketAddr::from((REMOTE_ADDRESSES[0], DENIED_PORT));
+        let denied_flow = NumberedFlow::start(client, server, denied, Duration::from_millis(50))?;
+        Ok(SiteTraffic { denied_flow, servers: servers.collect::<Result<_, LabError>>()? })
     }
 }
 
 impl BgpSite<'_> {
     /// Causes a fault on `node` and repairs it, optionally while another node is drained. Fails if a long connection
-    /// breaks, or if new flows fail for too long.
+    /// breaks, if a denied flow passes, or if new flows fail for too long.
     pub fn survive(
         &mut self,
         traffic: &SiteTraffic,
@@ -77,6 +81,9 @@ impl BgpSite<'_> {
         // New flows must also pass through the node that has just returned.
         self.stop.sleep(Duration::from_secs(1))?;
         traffic.servers.iter().try_for_each(|(streams, ..)| streams.wait_for_progress(PROGRESS_TIMEOUT))?;
+        if traffic.denied_flow.received_count() > 0 {
+            return Err(check_failed("datagrams came to a port that the policy denies".into()));
+        }
         let outage: Outage = new_flows.finish();
         match outage.failed == 0 || outage.duration < fault.allowed_outage() {
             true => Ok(outage),

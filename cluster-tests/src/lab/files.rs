@@ -39,7 +39,7 @@ pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> St
     }
     text += "\n";
     if is_node {
-        text += &dataplane_config(ports, spec);
+        text += &dataplane_config(node, ports, spec);
     }
     // A standalone node also stores state in this directory, and must not use the machine's default one.
     text += &format!("[cluster]\ndirectory = {}\n\n", toml_string(&node.cluster_dir.display().to_string()));
@@ -55,17 +55,17 @@ pub(super) fn node_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> St
     if is_node { text + &spec.extra_node_config } else { text }
 }
 
-fn dataplane_config(ports: &[&str], spec: &LabSpec) -> String {
+/// Returns the `[[port]]` table of an interface.
+pub(super) fn port_config(node: &NodePlan, port: &str, zone: &str, spec: &LabSpec) -> String {
+    let hook: &str = if spec.has_mixed_hooks && node.name == "node2" { "hook = \"tc\"\n" } else { "" };
+    let (port, zone) = (toml_string(port), toml_string(zone));
+    format!("[[port]]\nname = {port}\ninterface = {port}\nzone = {zone}\n{hook}{}\n", spec.extra_port_config)
+}
+
+fn dataplane_config(node: &NodePlan, ports: &[&str], spec: &LabSpec) -> String {
     let mut text = String::new();
     for port in ports {
-        let zone = if *port == "outside" { "outside" } else { "inside" };
-        text += &format!(
-            "[[port]]\nname = {}\ninterface = {}\nzone = {}\n{}\n",
-            toml_string(port),
-            toml_string(port),
-            toml_string(zone),
-            spec.extra_port_config
-        );
+        text += &port_config(node, port, if *port == "outside" { "outside" } else { "inside" }, spec);
     }
     text += &format!("[workers]\ncount = {}\n", spec.workers.unwrap_or(spec.queues));
     if let Some(cpus) = &spec.cpus {

@@ -15,6 +15,7 @@ mod observe;
 mod plan;
 mod removal;
 mod route;
+mod second_uplink;
 mod spec;
 mod tunnels;
 mod wireguard;

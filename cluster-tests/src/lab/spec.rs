@@ -35,6 +35,8 @@ pub struct LabSpec {
     pub no_fastpath_reason: Option<&'static str>,
     /// Leaves GRO off on the veth peers, so that the nodes choose TC mode. `TIDEGATE_TC=1` makes this the default.
     pub uses_tc: bool,
+    /// Puts node 2 into TC mode, whatever the other nodes use.
+    pub has_mixed_hooks: bool,
     /// Further keys for every `[[port]]`.
     pub extra_port_config: &'static str,
     /// Value of `workers.keep_awake` in the node configuration.
@@ -121,6 +123,7 @@ impl LabSpec {
             mtu: 1500,
             no_fastpath_reason: None,
             uses_tc: std::env::var_os("TIDEGATE_TC").is_some_and(|value| value != "0"),
+            has_mixed_hooks: false,
             extra_port_config: "",
             keep_awake: false,
             workers: None,

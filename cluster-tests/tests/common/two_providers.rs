@@ -12,7 +12,7 @@ use tidegate_lab::sys::{Netns, ProgramOutput, StopFlag, run_in};
 use super::cluster::{apply_policy_with_retry, start_cluster, wait_enforced};
 use super::ha_pair::make_active;
 use super::replication::wait_in_sync;
-use super::{TestLab, parse_ip, wait_until};
+use super::{TestLab, parse_ip};
 
 /// The IPv4 and IPv6 addresses of the remote host.
 pub const REMOTE_ADDRESSES: [IpAddr; 2] = [
@@ -103,7 +103,7 @@ impl TwoProviders {
             (spec.routing, spec.policy) = (Routing::Virtual, Some(policy_with_group(layout, "")));
         });
         let site: TwoProviders = TwoProviders { lab, layout };
-        site.connect_second_provider();
+        site.lab.wire_second_uplink(&StopFlag::default()).unwrap();
         site.configure_internet();
         site.set_routes(routes);
         site.restart_with_second_uplink();
@@ -213,39 +213,6 @@ impl TwoProviders {
         output.stdout
     }
 
-    /// Returns the namespace of the second provider's switch. Its ports are `node1`, `node2` and `client`.
-    pub fn second_switch(&self) -> Netns {
-        // The lab removes every namespace that is named after its client in this way.
-        Netns::new(format!("{}.wan2", self.internet().name()))
-    }
-
-    fn connect_second_provider(&self) {
-        let switch: Netns = self.second_switch();
-        switch.create().unwrap();
-        switch.set_sysctl("net/ipv6/conf/default/disable_ipv6", "1").unwrap();
-        switch.ip("link add br0 up type bridge mcast_snooping 0").unwrap();
-        let hosts: [(&str, Netns, &str, u32); 3] = [
-            ("node1", self.lab.member(1).netns(), SECOND_PROVIDER.interface, 1),
-            ("node2", self.lab.member(2).netns(), SECOND_PROVIDER.interface, 2),
-            ("client", self.internet(), SECOND_PROVIDER.gateway_interface, 10),
-        ];
-        for (port, host, ifname, number) in &hosts {
-            let queues: &str = "numrxqueues 1 numtxqueues 1";
-            let peer: String = format!("name {ifname} {queues} netns {}", host.name());
-            switch.ip(&format!("link add {port} {queues} type veth peer {peer}")).unwrap();
-            switch.ip(&format!("link set {port} master br0 up")).unwrap();
-            tidegate_lab::lab::accept_xdp_redirects(&switch, port, self.lab.spec()).unwrap();
-            host.ip(&format!("address add 10.82.1.{number}/24 dev {ifname}")).unwrap();
-            host.ip(&format!("address add fd82:1::{number}/64 dev {ifname} nodad")).unwrap();
-            host.ip(&format!("link set {ifname} up")).unwrap();
-        }
-        for (_, host, ifname, _) in &hosts {
-            wait_until(&format!("{ifname} in {} has a link-local address", host.name()), || {
-                !host.ip(&format!("-6 address show dev {ifname} scope link")).unwrap().is_empty()
-            });
-        }
-    }
-
     /// Adds the remote host, the routes to the public prefixes, and the providers' packet filters.
     fn configure_internet(&self) {
         let internet: Netns = self.internet();
@@ -289,17 +256,13 @@ impl TwoProviders {
             ZoneLayout::OneZone => "outside",
             ZoneLayout::TwoZones => "wan2",
         };
-        let port: String = format!("\n[[port]]\nname = \"wan2\"\ninterface = \"wan2\"\nzone = \"{zone}\"\n");
         for node in [2, 1].map(|number| self.lab.member(number)) {
-            let config: String = std::fs::read_to_string(&node.plan().config_path).unwrap();
-            std::fs::write(&node.plan().config_path, format!("{config}{port}")).unwrap();
             // The flows between the only two hosts must use both providers.
             for family in ["ipv4", "ipv6"] {
                 node.netns().set_sysctl(&format!("net/{family}/fib_multipath_hash_policy"), "1").unwrap();
             }
-            node.terminate().unwrap();
-            node.start(&StopFlag::default()).unwrap();
         }
+        self.lab.restart_with_second_uplink(zone, &StopFlag::default()).unwrap();
     }
 }
 

@@ -90,7 +90,7 @@ fn ecmp_routes_lead_only_to_working_paths() {
 fn default_route_outranks_backup_line() {
     let site = TwoProviders::start("outrank", ZoneLayout::TwoZones, DefaultRoutes::Backup);
     let standby = site.lab.member(2);
-    site.second_switch().ip("link set node2 down").unwrap();
+    site.lab.second_switch().ip("link set node2 down").unwrap();
     wait_condition(standby, "no_route");
     site.set_node_routes(1, DefaultRoutes::Absent);
     let view =
