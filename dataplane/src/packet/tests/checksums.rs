@@ -36,6 +36,8 @@ proptest! {
     ) {
         let addrs = if is_v4 { v4_addrs() } else { v6_addrs() };
         let [correct, partial, wrong] = frames_per_checksum_mode(addrs, protocol, &payload);
+        // One wrong checksum in 65,536 is the partial one.
+        prop_assume!(wrong != partial);
         for options in [STRICT_CHECKSUMS, PARTIAL_CHECKSUMS] {
             let p = parse(&correct, options).unwrap();
             prop_assert_eq!((p.pending_checksum, p.pending_sctp_crc), (None, None));
