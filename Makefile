@@ -47,6 +47,9 @@ FEATURES_TC := fail_closed::dataplane_forwards fail_closed::killed_daemon fastpa
 # These tests check the lab itself, so a failure does not indicate a bug in the product.
 LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
 LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
+# These tests take too long for every change. `make test-slow` runs them, and so does .ci/weekly.
+SLOW_SERIAL := _passes_200_seeds drills::quick_drills ecmp::drills_ ecmp::traffic_survives_faults_with_frr \
+  flood::oscillating fragment_torture:: million_sessions::
 # Jumbo frames need Linux 6.6, which is newer than the kernel of Debian 12.
 KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
 SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)
@@ -62,7 +65,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test bench lint rustdoc \
-  lint-quick fuzz clean test-crates test-kernel test-tc check-machine-demo check-machine-test
+  lint-quick fuzz clean test-crates test-kernel test-tc test-slow check-machine-demo check-machine-test
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
@@ -179,9 +182,12 @@ test-rest: check-machine-test test-kernel test-lab-rest test-tc test-injected-bu
 
 test-lab-rest: setup quick-build
 	$(PARALLEL_LAB_TEST) $(call skip,$(FEATURES) $(LAB_ITSELF))
-	$(call SERIAL_LAB_TEST,--test corrupted_fields) $(call skip,$(FEATURES_SERIAL) $(LAB_ITSELF_SERIAL))
+	$(call SERIAL_LAB_TEST,--test corrupted_fields) $(call skip,$(FEATURES_SERIAL) $(SLOW_SERIAL) $(LAB_ITSELF_SERIAL))
 
-test-lab: test-features test-lab-rest ## run all lab tests, which send real traffic through network namespaces
+test-slow: setup quick-build ## run the tests that take too long for every change
+	$(SERIAL_LAB_TEST) $(SLOW_SERIAL)
+
+test-lab: test-features test-lab-rest test-slow ## run all lab tests, which send real traffic through network namespaces
 
 test-tc: export TIDEGATE_TC := 1
 test-tc: setup-build quick-build ## repeat the model tests of the fast path and the main lab tests in TC mode
@@ -194,10 +200,10 @@ test-injected-bugs: setup-build ## check that the simulations detect every injec
 # The test programs stay in the quick build, with its assertions, and start these binaries.
 test-release soak: export TIDEGATE_BIN := $(CURDIR)/target/release/tidegate
 test-release soak: export TIDEGATE_LAB_BIN := $(CURDIR)/target/release/tidegate-lab
-test-release: check-machine-test build test test-rest ## run `make test` and `make test-rest` on the release build
+test-release: check-machine-test build test test-rest test-slow ## run `make test`, `make test-rest` and `make test-slow` on the release build
 	$(TEST) --test lab -- --ignored full_lists
 
-test-all: test test-rest ## run `make test`, `make test-rest` and the tests of the lab itself
+test-all: test test-rest test-slow ## run `make test`, `make test-rest`, `make test-slow` and the tests of the lab itself
 	$(TEST) --test lab --test serial -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_SERIAL)
 
 test-browser: PACKAGES += chromium

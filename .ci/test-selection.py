@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-TARGETS = ["test", "test-rest", "soak", "upgrade-test", "vm-test", "snapshots"]
+TARGETS = ["test", "test-rest", "test-release", "soak", "upgrade-test", "vm-test", "snapshots"]
 IGNORED = re.compile(r'#\[ignore(?: = "([^"]*)")?\]\s*(?:#\[.*\]\s*)*(?:async )?fn (\w+)')
 
 
