@@ -91,12 +91,13 @@ pub(super) fn measure_setup_rate(
     let _running: RunGuard<'_> = forwarder.resume()?;
     forwarder.flush_sessions()?;
     let before = (forwarder.sessions_created()?, testbed.frames_received()?);
+    let failed_before: u64 = forwarder.sessions_failed_or_evicted()?;
     let rate = testbed.measure_saturated(window, stop)?;
     // Wait for the frames that were in flight when the generator stopped.
     std::thread::sleep(Duration::from_millis(300));
     let (created, received) =
         (forwarder.sessions_created()? - before.0, testbed.frames_received()? - before.1);
-    let failed = forwarder.sessions_failed_or_evicted()?;
+    let failed = forwarder.sessions_failed_or_evicted()? - failed_before;
     // The kernel loses some frames after forwarding them, and unrelated traffic also creates sessions.
     let tolerance = received / 100 + 16;
     // With NAT, the kernel occasionally picks a port that is already in use.
