@@ -16,6 +16,7 @@ use crate::addr::{Addr, Tuple};
 use crate::full_cone::FullConeTable;
 use crate::public_ports::PublicPorts;
 use crate::table::SlotId;
+use std::hint::black_box;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU32, AtomicU64};
 use std::sync::{Mutex, OnceLock};
@@ -301,6 +302,21 @@ impl ReplyIndex {
         Some(packed)
     }
 
+    /// Loads the translated tuples of these sessions into the cache, so that the cache misses overlap.
+    pub(crate) fn prefetch_nat_tuples(&self, locations: impl Iterator<Item = SessionLocation>) {
+        let Some(memory) = self.storage.get() else { return };
+        let tuples = locations.filter_map(|location| self.stored_tuple(memory, location));
+        black_box(tuples.fold(0, |sum, [addresses, _]| sum ^ addresses.load(Relaxed)));
+    }
+
+    /// Loads both buckets of the tuple with this `hash` into the cache.
+    #[inline]
+    pub(crate) fn prefetch_buckets(&self, hash: u64) {
+        let Some(memory) = self.storage.get() else { return };
+        let buckets = memory.candidate_buckets(hash).into_iter().filter_map(|it| memory.buckets.get(it));
+        black_box(buckets.fold(0, |sum, bucket| sum ^ bucket.0[0].load(Relaxed)));
+    }
+
     /// Returns the translated tuple of a session.
     pub(crate) fn nat_tuple_of(&self, location: SessionLocation) -> Option<Tuple> {
         let [addresses, ports_and_protocol] = self.stored_tuple(self.storage.get()?, location)?;
@@ -423,7 +439,10 @@ impl ReplyIndexStorage {
     /// contains `from`.
     fn replace_entry(&self, buckets: [usize; 2], from: u64, to: u64) -> Option<ReplyIndexPosition> {
         buckets.into_iter().find_map(|bucket| {
-            let try_replace = |entry: &AtomicU64| entry.compare_exchange(from, to, SeqCst, Relaxed).is_ok();
+            // An exchange locks the cache line even if it fails, so read first.
+            let try_replace = |entry: &AtomicU64| {
+                entry.load(Relaxed) == from && entry.compare_exchange(from, to, SeqCst, Relaxed).is_ok()
+            };
             let at = self.buckets.get(bucket)?.0.iter().position(try_replace)?;
             Some(ReplyIndexPosition((bucket * BUCKET_ENTRIES + at) as u32))
         })
@@ -442,11 +461,7 @@ impl ReplyIndexStorage {
                 .map_or(BUCKET_ENTRIES, |bucket| bucket.0.iter().filter(|e| e.load(Relaxed) != 0).count())
         };
         let buckets = if used(second) < used(first) { [second, first] } else { [first, second] };
-        buckets.into_iter().find_map(|bucket| {
-            let try_insert = |entry: &AtomicU64| entry.compare_exchange(0, value, SeqCst, Relaxed).is_ok();
-            let at = self.buckets.get(bucket)?.0.iter().position(try_insert)?;
-            Some(ReplyIndexPosition((bucket * BUCKET_ENTRIES + at) as u32))
-        })
+        self.replace_entry(buckets, 0, value)
     }
 
     fn entry_at(&self, position: ReplyIndexPosition) -> Option<&AtomicU64> {

@@ -61,6 +61,7 @@ impl Forwarder {
         let mut slots = [None; BATCH_MAX];
         state.sessions.lookup_batch(&keys, &hashes, &mut slots[..keys.len()]);
         state.sessions.prefetch_cold(&slots[..keys.len()]);
+        state.nat.prefetch_nat_tuples(&state.sessions, &slots[..keys.len()]);
         slots.iter().flatten().for_each(|slot| state.ending().merge_fastpath_state(*slot));
         self.lookup_prefixes_for_new_flows(state, &mut contexts, &slots);
         let ids_allocated = state.session_ids_allocated;

@@ -230,6 +230,7 @@ impl NatState {
         nat_tuple: Tuple,
     ) -> Option<NatReservation> {
         let hash = sessions.hash(&nat_tuple.key_and_forward_flag().0);
+        self.reply_index.prefetch_buckets(hash);
         let index_entry = self.reply_index.reserve_tuple(hash, source_endpoint_hash(sessions, flow))?;
         Some(NatReservation { tuple: nat_tuple, hash, index_entry })
     }
@@ -371,6 +372,13 @@ impl NatState {
             0 => None,
             _ => self.reply_index.nat_tuple_of(self.session_location(slot)),
         }
+    }
+
+    /// Lets the cache misses for a batch's NAT tuples overlap.
+    pub(in crate::engine) fn prefetch_nat_tuples(&self, sessions: &Sessions, slots: &[Option<SlotId>]) {
+        let is_translated = |slot: &&SlotId| sessions.cold_lines(**slot).flags & cold_flag::HAS_NAT != 0;
+        let translated = slots.iter().flatten().filter(is_translated);
+        self.reply_index.prefetch_nat_tuples(translated.map(|slot| self.session_location(*slot)));
     }
 
     /// Applies the active policy's destination NAT to a flow from zone `from`. Returns `None` if the

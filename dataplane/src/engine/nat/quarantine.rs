@@ -99,11 +99,9 @@ impl NatState {
         now: Now,
     ) {
         let original = sessions.original_tuple(slot);
-        let (hash, location, host_hash) = (
-            sessions.hash(&nat_tuple.key_and_forward_flag().0),
-            self.session_location(slot),
-            source_endpoint_hash(sessions, &original),
-        );
+        let hash = sessions.hash(&nat_tuple.key_and_forward_flag().0);
+        self.reply_index.prefetch_buckets(hash);
+        let (location, host_hash) = (self.session_location(slot), source_endpoint_hash(sessions, &original));
         let was_allocated = nat_tuple.src != original.src
             && !self.nat_rules().is_some_and(|nat| nat.is_static_public_address(nat_tuple.src));
         let must_hold: bool = self.must_hold_nat_tuple(sessions, cluster_view, slot);

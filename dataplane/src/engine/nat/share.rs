@@ -85,8 +85,11 @@ impl NatState {
 
     fn change_port_counts(&self, sessions: &Sessions, slot: SlotId, nat_tuple: &Tuple, change: CountChange) {
         let flow: Tuple = sessions.original_tuple(slot);
+        let keys: [KeyHash; 2] = self.port_keys(sessions.hot(slot).ingress_zones[0], flow.src, nat_tuple);
+        // The cache misses of reads overlap, whereas those of atomic updates do not.
+        std::hint::black_box(keys.map(|key| self.limit_state.share_counts.count(key)));
         self.count_usual_port(&flow, nat_tuple, change);
-        for key in self.port_keys(sessions.hot(slot).ingress_zones[0], flow.src, nat_tuple) {
+        for key in keys {
             self.limit_state.share_counts.change(key, change);
             if sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT_IN_OWN_BLOCKS != 0 {
                 self.limit_state.share_counts.change(key.sibling(), change);
