@@ -156,9 +156,13 @@ async fn switch_to_new_ca(shared: &Arc<SharedMemberState>, rotation: &CaRotation
             .await
             .map_err(|e| e.reason())?;
     }
-    if rotation.pending_members.is_empty() && directory.remove_old_ca().map_err(|e| e.to_string())? {
+    // Ask the loaded configuration, because an earlier attempt may have failed after it removed the file.
+    if rotation.pending_members.is_empty() && shared.tls.load().trusts_other_cas {
+        directory.remove_old_ca().map_err(|e| e.to_string())?;
         certificate::reload_tls(shared).map_err(|e| e.to_string())?;
-        tracing::info!("certificates from the cluster's old CA are no longer accepted");
+        if !shared.tls.load().trusts_other_cas {
+            tracing::info!("certificates from the cluster's old CA are no longer accepted");
+        }
     }
     Ok(())
 }

@@ -66,6 +66,7 @@ pub(crate) fn save_and_activate(
 
 /// Reloads the TLS configuration from the directory, for use by new connections.
 pub(crate) fn reload_tls(shared: &SharedMemberState) -> Result<(), CertificateRenewalError> {
+    let _reload_guard = shared.tls_reload_lock.lock().unwrap_or_else(|e| e.into_inner());
     let clock = &shared.options.clock;
     let tls = TlsConfigs::load(&shared.identity_directory, &shared.tls_membership, clock)
         .map_err(|e| identity_error(&e))?;

@@ -152,6 +152,7 @@ fn build_shared_state(
         certificate_renewal_error: Mutex::new(None),
         certificate_renewal_lock: tokio::sync::Mutex::new(()),
         ca_change_lock: tokio::sync::Mutex::default(),
+        tls_reload_lock: Mutex::default(),
         peer_reported_members: Mutex::default(),
         replication_server: Mutex::default(),
         new_members_notify: tokio::sync::Notify::new(),

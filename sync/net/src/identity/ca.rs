@@ -141,12 +141,9 @@ impl IdentityDirectory {
         Ok(active.sha256() == ca_sha256)
     }
 
-    /// Removes the previous CA's certificate, so that it is no longer trusted. Returns true if there was one.
-    pub fn remove_old_ca(&self) -> Result<bool, IdentityError> {
-        let path = self.old_ca_path();
-        let existed = path.exists();
-        files::remove(&path)?;
-        Ok(existed)
+    /// Removes the previous CA's certificate, so that it is no longer trusted.
+    pub fn remove_old_ca(&self) -> Result<(), IdentityError> {
+        Ok(files::remove(&self.old_ca_path())?)
     }
 
     /// Returns the CAs that are trusted in addition to the active one: the previous CA and the staged CA, if

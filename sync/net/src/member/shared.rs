@@ -84,6 +84,8 @@ pub(crate) struct SharedMemberState {
     /// Held while this node changes the CA. A concurrent change on this node is refused, because each member
     /// can stage only one new CA.
     pub(crate) ca_change_lock: tokio::sync::Mutex<()>,
+    /// Keeps a reload that read older files from replacing the result of a newer one.
+    pub(crate) tls_reload_lock: Mutex<()>,
     /// Members that a firewall node has reported but that are not in this node's Raft log yet.
     pub(crate) peer_reported_members: Mutex<BTreeMap<NodeId, Member>>,
     /// The handler for inbound replication connections. `None` while replication is not running.

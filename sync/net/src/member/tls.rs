@@ -27,6 +27,8 @@ pub(crate) struct TlsConfigs {
     pub(crate) renewal_due_unix_s: u64,
     /// SHA-256 fingerprint of the active CA's certificate.
     pub(crate) ca_sha256: [u8; 32],
+    /// True if the previous CA or a staged CA is trusted too.
+    pub(crate) trusts_other_cas: bool,
     /// The key for QUIC stateless resets.
     pub(crate) stateless_reset_key: [u8; 32],
 }
@@ -58,6 +60,7 @@ impl TlsConfigs {
             not_after_unix_s: credentials.certificate.not_after_unix_s(),
             renewal_due_unix_s: credentials.certificate.renewal_due_unix_s(),
             ca_sha256: credentials.ca.sha256(),
+            trusts_other_cas: !credentials.additional_cas.is_empty(),
             stateless_reset_key: credentials.key.derive_secret("stateless reset"),
         })
     }

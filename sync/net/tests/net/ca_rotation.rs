@@ -5,6 +5,7 @@ use crate::support::*;
 use std::time::Duration;
 use tidegate_sync::cluster::{NodeId, ProposalRefusal, Role};
 use tidegate_sync_net::cluster::{ChangeCaError, MemberOpenError, ProposeError};
+use tidegate_sync_net::pki::{NodeCertificate, NodeKey};
 
 fn copy_directory(from: &std::path::Path, to: &std::path::Path) {
     use std::os::unix::fs::PermissionsExt;
@@ -20,6 +21,14 @@ fn all_connected(nodes: &[TestNode]) -> bool {
     let is_connected =
         |n: &TestNode| n.cluster().health().peers.iter().all(|p| p.outbound_connected && p.inbound_connected);
     nodes.iter().all(is_connected)
+}
+
+fn wait_until_issuer_is_refused(node: &TestNode, certificate: &NodeCertificate, key: &NodeKey) {
+    wait_until("the old CA to be refused", || {
+        let error = connect_expecting_error(node, vec![certificate.der().clone()], key);
+        println!("{error}");
+        error.contains("not signed by this cluster's CA")
+    });
 }
 
 #[test]
@@ -44,10 +53,7 @@ fn stolen_keys_are_useless_after_ca_rotation() {
         let is_old_ca_removed =
             || !node.dir.join("ca.old.pem").exists() && !node.dir.join("ca.next").exists();
         wait_until("the old CA to go", is_old_ca_removed);
-        wait_until("it to be refused", || {
-            connect_expecting_error(node, vec![forged.der().clone()], &key)
-                .contains("not signed by this cluster's CA")
-        });
+        wait_until_issuer_is_refused(node, &forged, &key);
     }
     let mut copied = TestNode::new(temp_dir.path(), "copy");
     copied.open();
@@ -79,6 +85,27 @@ fn stolen_keys_are_useless_after_ca_rotation() {
     let new_node = TestNode::join(temp_dir.path(), "f", &nodes[1].create_token(Role::Node));
     assert_eq!(new_node.cluster().secret_sealer().unwrap().unseal(&sealed).as_deref(), Some("secret"));
     wait_until("it to be connected", || all_connected(std::slice::from_ref(&new_node)));
+}
+
+#[test]
+fn old_ca_is_refused_after_interrupted_retirement() {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let nodes = start_three_members(temp_dir.path(), Role::Node);
+    wait_until("all connections", || all_connected(&nodes));
+    let (forged, key) = issue_certificate(&load_ca(&nodes[0]), 2, now_unix_s(), 3_600);
+    // The change stays incomplete while the third node cannot save its new certificate.
+    let obstacle = nodes[2].dir.join("node.pem.tidegate-new");
+    std::fs::create_dir(&obstacle).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| nodes[0].block_on(nodes[0].cluster().change_ca("test")).unwrap());
+        wait_until("the other nodes to switch", || {
+            nodes[0].cluster().subscribe_state().borrow().ca_rotation.pending_members == [NodeId(3)].into()
+        });
+        // An attempt that fails after it has removed the file leaves this state.
+        std::fs::remove_file(nodes[0].dir.join("ca.old.pem")).unwrap();
+        std::fs::remove_dir(&obstacle).unwrap();
+    });
+    wait_until_issuer_is_refused(&nodes[0], &forged, &key);
 }
 
 #[test]
