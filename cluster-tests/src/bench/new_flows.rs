@@ -90,24 +90,46 @@ pub(super) fn measure_setup_rate(
     // Keep Open vSwitch running until it has forwarded the frames that are in flight at the end.
     let _running: RunGuard<'_> = forwarder.resume()?;
     forwarder.flush_sessions()?;
-    let before = (forwarder.sessions_created()?, testbed.frames_received()?);
-    let failed_before: u64 = forwarder.sessions_failed_or_evicted()?;
+    let before = Counters::read(testbed)?;
     let rate = testbed.measure_saturated(window, stop)?;
     // Wait for the frames that were in flight when the generator stopped.
     std::thread::sleep(Duration::from_millis(300));
-    let (created, received) =
-        (forwarder.sessions_created()? - before.0, testbed.frames_received()? - before.1);
-    let failed = forwarder.sessions_failed_or_evicted()? - failed_before;
+    check_round(testbed.kind(), &before, &Counters::read(testbed)?)?;
+    Ok(rate)
+}
+
+/// The running totals of a test bed.
+struct Counters {
+    received: u64,
+    created: u64,
+    failed: u64,
+}
+
+impl Counters {
+    fn read(testbed: &Testbed) -> Result<Counters, LabError> {
+        Ok(Counters {
+            created: testbed.forwarder().sessions_created()?,
+            received: testbed.frames_received()?,
+            failed: testbed.forwarder().sessions_failed_or_evicted()?,
+        })
+    }
+}
+
+/// Checks that each frame of a round created a session.
+fn check_round(kind: ForwarderKind, before: &Counters, after: &Counters) -> Result<(), LabError> {
+    let received = after.received - before.received;
+    let created = after.created - before.created;
+    let failed = after.failed - before.failed;
     // The kernel loses some frames after forwarding them, and unrelated traffic also creates sessions.
     let tolerance = received / 100 + 16;
     // With NAT, the kernel occasionally picks a port that is already in use.
     if created + 16 < received || created > received + tolerance || failed > received / 1_000 {
         return Err(LabError::CheckFailed(format!(
             "{}: {received} frames arrived, {created} sessions were set up, {failed} were refused or thrown out",
-            testbed.kind().name()
+            kind.name()
         )));
     }
-    Ok(rate)
+    Ok(())
 }
 
 /// Checks that sending a known number of flows creates that many sessions, with no failures.
@@ -125,4 +147,21 @@ fn check_counters(testbed: &Testbed) -> Result<(), LabError> {
         "{}: {COUNTER_CHECK_FRAMES} flows were sent, {created} sessions set up, {failed} refused or thrown out",
         testbed.kind().name()
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn round_is_judged_by_its_own_counts() {
+        let before = Counters { received: 900_000, created: 0, failed: 450 };
+        let is_valid = |created, failed| {
+            let after = Counters { received: 1_000_000, created, failed };
+            check_round(ForwarderKind::Conntrack, &before, &after).is_ok()
+        };
+        assert!(is_valid(100_000, 500), "the failures of earlier rounds do not count");
+        assert!(!is_valid(100_000, 600), "too many sessions failed in this round");
+        assert!(!is_valid(99_000, 450), "some frames belonged to existing sessions");
+    }
 }
