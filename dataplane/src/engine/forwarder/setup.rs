@@ -243,6 +243,11 @@ impl Forwarder {
             replaced_id,
             state.clock,
         );
+        let cold = state.sessions.cold_mut(slot);
+        cold.packets_by_direction[Direction::Original] = 1;
+        cold.bytes_by_direction[Direction::Original] = u64::from(ctx.packet.ip_len());
+        cold.ingress_ports_plus_1[Direction::Original] = ctx.ingress_port.0 + 1;
+        state.reporter().report_session_created(slot);
         // The gateway's node can tell a relayed packet's zone only from its session.
         let required_ack: SetupAck = if egress.is_relay { SetupAck::All } else { decision.setup_ack };
         if (required_ack != SetupAck::None || self.could_reply_open_session_on_peer(state, slot, now))
@@ -250,11 +255,6 @@ impl Forwarder {
         {
             return verdict;
         }
-        let cold = state.sessions.cold_mut(slot);
-        cold.packets_by_direction[Direction::Original] = 1;
-        cold.bytes_by_direction[Direction::Original] = u64::from(ctx.packet.ip_len());
-        cold.ingress_ports_plus_1[Direction::Original] = ctx.ingress_port.0 + 1;
-        state.reporter().report_session_created(slot);
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
         self.forward_packet(state, frame, ctx, (slot, Direction::Original), &egress, nat_rewrite.as_ref())
     }

@@ -148,10 +148,12 @@ impl Forwarder {
             state.counters.queued_packets.held_for_setup_ack += 1;
             state.queued_packet_waits.awaits_acks = true;
             state.sessions.hot_mut(slot).flags |= hot_flag::AWAITING_PEER_ACK;
+            uncount_first_packet(state, slot);
             return Some(Verdict::Consumed);
         }
         state.counters.queued_packets.setup_not_held += 1;
         self.should_end_unacknowledged_session(state, slot, &tag).then(|| {
+            uncount_first_packet(state, slot);
             state.ending().end_session(slot, EndReason::UnacknowledgedByPeer);
             Verdict::Drop(DropReason::SetupUnacknowledged)
         })
@@ -293,6 +295,13 @@ impl Forwarder {
             && held.required_ack != SetupAck::None
             && !state.sessions.is_shared_with_peer(slot)
     }
+}
+
+/// Resets the counters of a new session whose first packet is not forwarded now. A held packet counts when it is
+/// released.
+fn uncount_first_packet(state: &mut ShardState, slot: SlotId) {
+    let cold = state.sessions.cold_mut(slot);
+    (cold.packets_by_direction, cold.bytes_by_direction) = Default::default();
 }
 
 fn build_incoming_packet<'a, F: Frame>(

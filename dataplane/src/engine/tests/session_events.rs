@@ -11,7 +11,7 @@ fn take_events(lab: &mut EngineLab) -> Vec<EngineEvent> {
     all
 }
 
-fn take_session_events(lab: &mut EngineLab) -> Vec<SessionEvent> {
+pub(super) fn take_session_events(lab: &mut EngineLab) -> Vec<SessionEvent> {
     let session = |e| match e {
         EngineEvent::Session(e) => Some(e),
         _ => None,

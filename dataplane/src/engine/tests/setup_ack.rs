@@ -2,6 +2,7 @@
 
 use super::park::drain_outbox;
 use super::replica::EngineCluster;
+use super::session_events::take_session_events;
 use super::*;
 use crate::session::EndReason;
 
@@ -223,4 +224,20 @@ fn held_session_ignores_min_age() {
     assert_eq!(c.session_counts(), [1, 1, 1]);
     set_acked_below(&mut c, 2, 2);
     assert_eq!(drain_outbox(c.node(1)).len(), 1);
+}
+
+/// Fails if a held flow has no start record, if that record lacks a field, or if the packet counts twice.
+#[test]
+fn held_flow_is_reported_like_any_other() {
+    let [held, not_held] = ["all", "none"].map(|peers| {
+        let mut c = cluster_with_setup_ack(peers, "");
+        c.node(1).engine.shard_state.set_has_session_watcher(true);
+        assert_eq!(c.node(1).verdict(OUT, syn(4000)) == Verdict::Consumed, peers == "all");
+        set_acked_below(&mut c, 2, 2);
+        let now = c.node(1).now;
+        c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
+        take_session_events(c.node(1))
+    });
+    assert_eq!(held.len(), 2);
+    assert_eq!(held, not_held);
 }
