@@ -5,7 +5,7 @@
 //! Each flow is FIFO. Sources are identified by a keyed hash, so a few may share a limit by chance.
 
 use crate::addr::SessionKey;
-use crate::engine::{FrameBuffer, OUTBOX_BUFFER_BYTES};
+use crate::engine::{BATCH_MAX, FrameBuffer, OUTBOX_BUFFER_BYTES};
 use crate::fragment::FragmentPorts;
 use crate::packet::build::FRAME_LEN_MAX;
 use crate::route::PortId;
@@ -15,9 +15,14 @@ use crate::time::Now;
 const CHUNK_BYTES: usize = 128;
 /// Number of chunks in the largest packet, and hence the most evictions that one insertion can need.
 pub(in crate::engine) const MAX_CHUNKS_PER_PACKET: usize = OUTBOX_BUFFER_BYTES.div_ceil(CHUNK_BYTES);
-/// Total number of chunks. The 2 MiB are touched only as needed.
+/// Number of chunks, without the reserve. The 2 MiB are touched only as needed.
 const CHUNK_COUNT: usize = 16_384;
 const MAX_QUEUED_PACKETS: usize = 4_096;
+/// Additional capacity for [`PacketQueue::push_beyond_limits`]: the two batches that a worker receives per pass.
+const RESERVED_PACKETS: usize = 2 * BATCH_MAX;
+const RESERVED_CHUNKS: usize = RESERVED_PACKETS * MAX_CHUNKS_PER_PACKET;
+const TOTAL_PACKETS: usize = MAX_QUEUED_PACKETS + RESERVED_PACKETS;
+const TOTAL_CHUNKS: usize = CHUNK_COUNT + RESERVED_CHUNKS;
 /// Per-flow packet limit: about three TCP initial windows (RFC 6928).
 pub(in crate::engine) const MAX_PACKETS_PER_FLOW: usize = 32;
 /// Per-source packet limit: a quarter of the queue, so that one source cannot displace all others. A jumbo
@@ -111,21 +116,21 @@ impl<T: Copy> PacketQueue<T> {
             source_hash_bucket: 0,
             first_chunk: NULL_INDEX,
             older_index: NULL_INDEX,
-            newer_index: if i + 1 < MAX_QUEUED_PACKETS { i as u16 + 1 } else { NULL_INDEX },
+            newer_index: if i + 1 < TOTAL_PACKETS { i as u16 + 1 } else { NULL_INDEX },
             prev_in_bucket: NULL_INDEX,
             next_in_bucket: NULL_INDEX,
         };
-        let next_chunk = |i: usize| if i + 1 < CHUNK_COUNT { i as u16 + 1 } else { NULL_INDEX };
+        let next_chunk = |i: usize| if i + 1 < TOTAL_CHUNKS { i as u16 + 1 } else { NULL_INDEX };
         PacketQueue {
-            entries: (0..MAX_QUEUED_PACKETS).map(entry).collect(),
+            entries: (0..TOTAL_PACKETS).map(entry).collect(),
             free_entry_head: 0,
             oldest_index: NULL_INDEX,
             newest_index: NULL_INDEX,
             len: 0,
-            chunk_data: vec![0; CHUNK_COUNT * CHUNK_BYTES].into_boxed_slice(),
-            next_chunk: (0..CHUNK_COUNT).map(next_chunk).collect(),
+            chunk_data: vec![0; TOTAL_CHUNKS * CHUNK_BYTES].into_boxed_slice(),
+            next_chunk: (0..TOTAL_CHUNKS).map(next_chunk).collect(),
             free_chunk_head: 0,
-            free_chunk_count: CHUNK_COUNT as u16,
+            free_chunk_count: TOTAL_CHUNKS as u16,
             flow_buckets: vec![(NULL_INDEX, NULL_INDEX); FLOW_HASH_BUCKET_COUNT].into_boxed_slice(),
             packet_counts_by_source_bucket: vec![0; SOURCE_BUCKETS].into_boxed_slice(),
             frame_reassembly_buffer: vec![0; OUTBOX_BUFFER_BYTES].into_boxed_slice(),
@@ -145,20 +150,39 @@ impl<T: Copy> PacketQueue<T> {
         &mut self,
         packet: IncomingPacket<'_, T>,
     ) -> Result<(), ExceededQueueLimit> {
-        let chunks = packet.data.len().div_ceil(CHUNK_BYTES).max(1);
-        if packet.data.len() > OUTBOX_BUFFER_BYTES {
-            return Err(ExceededQueueLimit::PacketLength);
-        }
         if self.is_source_at_limit(packet.source_hash) {
             return Err(ExceededQueueLimit::PerSource);
         }
-        let bucket = packet.hash as usize % FLOW_HASH_BUCKET_COUNT;
         if self.entry_indices_in_flow(&packet.key, packet.hash).count() >= MAX_PACKETS_PER_FLOW {
             return Err(ExceededQueueLimit::PerFlow);
         }
-        if self.free_entry_head == NULL_INDEX || usize::from(self.free_chunk_count) < chunks {
+        self.append(packet, MAX_QUEUED_PACKETS, CHUNK_COUNT)
+    }
+
+    /// Like [`PacketQueue::push`], for a flow that is being released. Ignores the limits per flow and per source,
+    /// and may use the reserve.
+    pub(in crate::engine) fn push_beyond_limits(
+        &mut self,
+        packet: IncomingPacket<'_, T>,
+    ) -> Result<(), ExceededQueueLimit> {
+        self.append(packet, TOTAL_PACKETS, TOTAL_CHUNKS)
+    }
+
+    fn append(
+        &mut self,
+        packet: IncomingPacket<'_, T>,
+        packets_max: usize,
+        chunks_max: usize,
+    ) -> Result<(), ExceededQueueLimit> {
+        if packet.data.len() > OUTBOX_BUFFER_BYTES {
+            return Err(ExceededQueueLimit::PacketLength);
+        }
+        let chunks = packet.data.len().div_ceil(CHUNK_BYTES).max(1);
+        let used_chunks = TOTAL_CHUNKS - usize::from(self.free_chunk_count);
+        if usize::from(self.len) >= packets_max || used_chunks + chunks > chunks_max {
             return Err(ExceededQueueLimit::Capacity);
         }
+        let bucket = packet.hash as usize % FLOW_HASH_BUCKET_COUNT;
         let index = self.free_entry_head;
         let source_hash_bucket = (packet.source_hash as usize % SOURCE_BUCKETS) as u16;
         let first_chunk = self.store_in_chunks(packet.data);
@@ -388,7 +412,7 @@ mod tests {
             assert_eq!(Some(queue.tag(handle)), model.pop_front().map(|m| m.1));
             queue.remove(handle);
         }
-        assert_eq!((queue.len(), usize::from(queue.free_chunk_count)), (0, CHUNK_COUNT));
+        assert_eq!((queue.len(), usize::from(queue.free_chunk_count)), (0, TOTAL_CHUNKS));
     }
 
     /// Fails if one source can fill the queue, or if removing a packet does not release the source's quota.
@@ -407,6 +431,20 @@ mod tests {
             queue.push(incoming_packet(1, 7, &[1; OUTBOX_BUFFER_BYTES + 1], 0)),
             Err(ExceededQueueLimit::PacketLength)
         );
+    }
+
+    /// Fails if a full queue has no space for the packets that arrive before a flow is released.
+    #[test]
+    fn full_queue_keeps_its_reserve() {
+        for data in [&[1; 60][..], &[1; OUTBOX_BUFFER_BYTES]] {
+            let mut queue = PacketQueue::new(0);
+            let refusal =
+                (0..u16::MAX).find_map(|flow| queue.push(incoming_packet(flow, flow.into(), data, 0)).err());
+            assert_eq!(refusal, Some(ExceededQueueLimit::Capacity));
+            let accepted =
+                std::iter::from_fn(|| queue.push_beyond_limits(incoming_packet(0, 0, data, 0)).ok());
+            assert_eq!(accepted.count(), RESERVED_PACKETS);
+        }
     }
 
     /// Fails if one source can use up the queue's memory with jumbo frames, or stays charged for removed ones.

@@ -28,7 +28,8 @@ use tidegate_rules::{SetupAck, SetupAckTimeoutAction};
 pub(in crate::engine) struct HeldPacketMetadata {
     /// True for the flow's first queued packet. The flow's other packets are released with it.
     is_flow_head: bool,
-    /// Set if the flow's release has begun but stopped at this packet because the outbox was full.
+    /// Set if the flow's release is due because the flow exceeded a limit, or stopped at this packet because the
+    /// outbox was full.
     release_started: bool,
     /// `SetupAck::None` if the flow waits only so that it keeps its direction.
     required_ack: SetupAck,
@@ -70,12 +71,14 @@ impl SetupAckQueue {
 
 impl Forwarder {
     /// Releases held packets if peers have acknowledged more changes or the set of connected peers has
-    /// changed.
+    /// changed, and continues a pending release.
     pub(in crate::engine) fn release_held_on_new_acks(&mut self, state: &mut ShardState, now: Now) {
         let Some(queue) = &mut self.setup_ack_queue else { return };
         if queue.acked_below != state.replication_progress.acked_below {
             queue.acked_below = state.replication_progress.acked_below;
             queue.release_pending = queue.packets.len() > 0;
+        }
+        if queue.release_pending {
             self.release_held_packets(state, now);
         }
     }
@@ -159,8 +162,8 @@ impl Forwarder {
         })
     }
 
-    /// Queues a packet behind the held first packet of its flow, or drops it if it does not fit and the flow
-    /// has `setup_ack`. Returns `None` if the packet should be forwarded now.
+    /// Queues a packet behind the held first packet of its flow. If it exceeds a limit, a flow with `setup_ack`
+    /// loses the packet, and any other flow stops waiting. Returns `None` if the packet should be forwarded now.
     #[cold]
     pub(in crate::engine) fn queue_behind_held_packet<F: Frame>(
         &mut self,
@@ -179,7 +182,8 @@ impl Forwarder {
             Ok(()) => Some(Verdict::Consumed),
             Err(_) if tag.required_ack == SetupAck::None => {
                 (queue.packets.tag_mut(first).release_started, queue.release_pending) = (true, true);
-                None
+                let packet = build_incoming_packet(frame, ctx, source_hash, deadline, tag);
+                queue.packets.push_beyond_limits(packet).ok().map(|()| Verdict::Consumed)
             }
             Err(
                 ExceededQueueLimit::Capacity

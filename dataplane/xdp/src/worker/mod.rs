@@ -279,6 +279,8 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     pub(crate) fn run_loop_pass(&mut self, now: Now) -> bool {
         let mut did_work = self.run_commands(now);
         self.pipeline.begin_worker_pass(now);
+        // Packets that the engine has just released must leave before newer packets of their flows.
+        self.drain_engine_outbox(now);
         did_work |= self.receive_and_process_batch(now);
         self.release_or_drop_held_fragments(now);
         did_work |= self.process_handed_over_frames(now);

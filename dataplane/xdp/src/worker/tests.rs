@@ -586,3 +586,17 @@ fn lease_counts_from_start_of_pass() {
     rig.workers[0].run_pass_renewing_fastpath_lease(UptimeClock::start(|| Duration::ZERO));
     assert!((before_ns..=DURING_PASS_NS.load(Relaxed)).contains(&(LEASE.load(Relaxed) - FASTPATH_LEASE_NS)));
 }
+
+// Fails if a received packet overtakes one that the engine released at the start of the pass.
+#[test]
+fn released_packets_leave_before_next_batch() {
+    let mut rig = WorkerRig::new(1);
+    let [released, received] = [1, 2].map(|number| [OP_TRANSMIT, 1, number]);
+    rig.workers[0].pipeline.outbox.push(PortId(1), |out| {
+        out[..3].copy_from_slice(&released);
+        Some(3)
+    });
+    rig.wires[0][0].send(&received);
+    rig.run_until_idle();
+    assert_eq!(rig.wires[0][1].take_sent(), [released, received]);
+}

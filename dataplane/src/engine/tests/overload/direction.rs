@@ -34,8 +34,38 @@ fn timeout_and_overflow_lose_no_packet() {
         let mut lab = node_with_silent_peer(&policy_with("[replication]\nsetup_ack_on_timeout = 'drop'"));
         let at_once =
             (0..count).filter(|_| lab.forwards(&dns_flow(OFFICE_HOST, RESOLVER, 0), 0, 0, 0)).count();
-        lab.wait_ms(200);
+        let mut released = 0;
+        for _ in 0..4 {
+            lab.wait_ms(50);
+            released += drain_outbox(&mut lab).len();
+        }
         assert!(at_once < count);
-        assert_eq!(at_once + drain_outbox(&mut lab).len(), count);
+        assert_eq!(at_once + released, count);
+    }
+}
+
+// Several flows exceed their limit in the same batch. Fails if a datagram overtakes the held ones, or if the flows
+// keep waiting.
+#[test]
+fn overflowing_flows_keep_their_order() {
+    for flows in [1, 8, 40] {
+        let mut lab = node_with_silent_peer(&policy_with(""));
+        let mut sent: Vec<Vec<u8>> = Vec::new();
+        let packets: Vec<(u16, usize)> =
+            (0..200).flat_map(|len| (0..flows).map(move |flow| (flow, len))).collect();
+        for batch in packets.chunks(BATCH_MAX) {
+            for (flow, len) in batch {
+                let (verdict, frame) = lab.process(OUT, udp(true, 4000 + flow, 53, *len));
+                sent.extend((verdict == Verdict::Transmit(IN)).then_some(frame));
+            }
+            for release in [Engine::release_queued_packets, Engine::sweep_expired] {
+                release(&mut lab.engine, lab.now);
+                sent.extend(drain_outbox(&mut lab).into_iter().map(|(_, frame)| frame));
+            }
+        }
+        for flow in 0..flows {
+            let frames = sent.iter().filter(|frame| parse_output(frame).tuple.src_port == 4000 + flow);
+            assert!(frames.map(|frame| frame.len() - 42).eq(0..200), "flow {flow} of {flows}");
+        }
     }
 }
