@@ -10,6 +10,7 @@
 //! | [`report`] | The readiness report that nodes exchange |
 //! | [`comparison`], [`routes`] | What this node is missing compared with its peers |
 //! | [`peers`] | The conditions that depend on which node is healthier |
+//! | [`drained`] | Which drained peers no longer receive traffic |
 //! | [`replication`] | Whether replication with each peer makes progress |
 //! | [`service`] | For how long the failure of a service counts against a node |
 //! | [`uplink`] | When an uplink is up, and which uplinks carry new flows |
@@ -19,6 +20,7 @@
 pub mod comparison;
 pub mod condition;
 mod differences;
+pub mod drained;
 pub mod group;
 pub mod issue;
 pub mod peers;

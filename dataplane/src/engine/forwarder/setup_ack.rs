@@ -5,8 +5,8 @@
 //! behind it. On timeout, the policy decides: either the packets are forwarded, or they are dropped and the
 //! session is deleted on all nodes, so that no partly replicated session remains.
 //!
-//! Without `setup_ack`, a flow still waits for all peers if its reply could open a session on one of them. Such a
-//! flow is never dropped because of a timeout or a full queue.
+//! Without `setup_ack`, a flow still waits if its reply could open a session on a peer. This automatic wait
+//! skips silent and drained peers, and never drops a packet because of a timeout or a full queue.
 //!
 //! Nothing is held while no peer is connected. Established flows pay no extra cost, because a
 //! held session is identified by one flag in the cache line that every packet reads.
@@ -16,7 +16,7 @@ use crate::addr::{SessionKey, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{Forwarder, Frame, ShardState, Verdict, hot_flag};
+use crate::engine::{AckWatermarks, Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::session::EndReason;
 use crate::session::record::SessionId;
 use crate::table::SlotId;
@@ -43,7 +43,7 @@ pub(in crate::engine) struct SetupAckQueue {
     packets: PacketQueue<HeldPacketMetadata>,
     /// The peers' acknowledged log sequence numbers as last read from
     /// [`acked_below`](crate::engine::state::ReplicationProgress::acked_below).
-    acked_below: (u64, u64),
+    acked_below: AckWatermarks,
     /// Set if packets may be ready for release, because an acknowledgement arrived or the outbox was full.
     release_pending: bool,
 }
@@ -52,7 +52,7 @@ impl SetupAckQueue {
     pub(in crate::engine) fn new() -> Self {
         SetupAckQueue {
             packets: PacketQueue::new(HeldPacketMetadata::default()),
-            acked_below: (u64::MAX, u64::MAX),
+            acked_below: AckWatermarks::NO_PEERS,
             release_pending: false,
         }
     }
@@ -63,8 +63,9 @@ impl SetupAckQueue {
 
     fn has_required_acks(&self, required_ack: SetupAck, log_seq: u64) -> bool {
         match required_ack {
-            SetupAck::One => log_seq < self.acked_below.0,
-            SetupAck::None | SetupAck::All => log_seq < self.acked_below.1,
+            SetupAck::One => log_seq < self.acked_below.by_any_peer,
+            SetupAck::All => log_seq < self.acked_below.by_all_peers,
+            SetupAck::None => log_seq < self.acked_below.by_forwarding_peers,
         }
     }
 }
@@ -92,9 +93,10 @@ impl Forwarder {
         slot: SlotId,
         now: Now,
     ) -> bool {
-        // The position is 0 while a peer cannot confirm anything, for example because its table is full.
-        let has_peer: bool =
-            self.setup_ack_queue.as_ref().is_some_and(|queue| (1..u64::MAX).contains(&queue.acked_below.1));
+        let has_peer: bool = self
+            .setup_ack_queue
+            .as_ref()
+            .is_some_and(|queue| queue.acked_below.by_forwarding_peers != u64::MAX);
         let Some(policy) = state.policy().filter(|it| has_peer && it.replication().min_age_s == 0) else {
             return false;
         };

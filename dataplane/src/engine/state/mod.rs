@@ -79,13 +79,29 @@ pub(in crate::engine) struct QueuedPacketWaitFlags {
     pub(in crate::engine) awaits_nat_sessions: bool,
 }
 
+/// The change log sequence numbers below which connected peers have acknowledged all changes. Each is `u64::MAX` if
+/// there is no peer to wait for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct AckWatermarks {
+    pub by_any_peer: u64,
+    pub by_all_peers: u64,
+    /// For the automatic wait: by all peers that respond, and that may receive a reply.
+    pub by_forwarding_peers: u64,
+}
+
+impl AckWatermarks {
+    pub(in crate::engine) const NO_PEERS: AckWatermarks = AckWatermarks::all_at(u64::MAX);
+
+    pub(in crate::engine) const fn all_at(seq: u64) -> AckWatermarks {
+        AckWatermarks { by_any_peer: seq, by_all_peers: seq, by_forwarding_peers: seq }
+    }
+}
+
 /// Replication progress that may release queued packets. The forwarder consumes it.
 pub(in crate::engine) struct ReplicationProgress {
     /// Key and key hash of each newly inserted replica.
     pub(in crate::engine) new_replicas: Vec<(SessionKey, u64)>,
-    /// Change log sequence numbers below which all changes are acknowledged by at least one connected peer
-    /// (first) and by all connected peers (second). Both are `u64::MAX` if no peer is connected.
-    pub(in crate::engine) acked_below: (u64, u64),
+    pub(in crate::engine) acked_below: AckWatermarks,
     /// Round-trip time to the slowest connected peer, or `None` until it is measured.
     pub(in crate::engine) round_trip_us: Option<u64>,
 }
@@ -111,6 +127,7 @@ pub struct ShardState {
     reconnecting_syns: reconnect::ReconnectingSyns,
     /// The other nodes' own addresses.
     peer_addresses: BTreeSet<Addr>,
+    drained_peers: BTreeSet<u16>,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     pub(in crate::engine) activation: Activation,
     pub(in crate::engine) routing: Routing,
@@ -147,6 +164,7 @@ impl ShardState {
             limits,
             reconnecting_syns: Default::default(),
             peer_addresses: BTreeSet::new(),
+            drained_peers: BTreeSet::new(),
             config,
             policy: None,
             admission_state: AdmissionState::new(config.session_capacity),
@@ -165,7 +183,7 @@ impl ShardState {
             queued_packet_waits: QueuedPacketWaitFlags::default(),
             replication_progress: ReplicationProgress {
                 new_replicas: Vec::new(),
-                acked_below: (u64::MAX, u64::MAX),
+                acked_below: AckWatermarks::NO_PEERS,
                 round_trip_us: None,
             },
             unanswered_flows: UnansweredFlows::default(),
@@ -229,11 +247,17 @@ impl ShardState {
         self.activation.is_stale
     }
 
-    /// Records that at least one connected peer has acknowledged all changes below `by_any_peer`, and every
-    /// connected peer all changes below `by_all_peers`. If no peer is connected, pass `u64::MAX` for both, so
-    /// that no packet is held.
-    pub fn set_peer_ack_watermarks(&mut self, by_any_peer: u64, by_all_peers: u64) {
-        self.replication_progress.acked_below = (by_any_peer, by_all_peers);
+    pub fn set_peer_ack_watermarks(&mut self, acked_below: AckWatermarks) {
+        self.replication_progress.acked_below = acked_below;
+    }
+
+    /// Sets the IDs of the drained peers to which hosts and routers no longer send traffic.
+    pub fn set_drained_peers(&mut self, nodes: BTreeSet<u16>) {
+        self.drained_peers = nodes;
+    }
+
+    pub fn is_peer_drained(&self, node: u16) -> bool {
+        self.drained_peers.contains(&node)
     }
 
     /// Returns true if first packets are held until peers acknowledge their sessions.

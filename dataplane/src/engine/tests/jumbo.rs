@@ -76,10 +76,10 @@ fn jumbo_packet_waits_for_peer_ack() {
     let mut cluster = EngineCluster::with_policy(3, &format!("{POLICY}[replication]\nsetup_ack = \"one\"\n"));
     let lab = cluster.node(1);
     lab.set_routes(jumbo_routes());
-    lab.engine.shard_state.set_peer_ack_watermarks(1, 1);
+    lab.engine.shard_state.set_peer_ack_watermarks(AckWatermarks::all_at(1));
     lab.engine.release_queued_packets(lab.now);
     assert_eq!(lab.verdict(OUT, udp(true, 4000, 5000, 9216 - 28)), Verdict::Consumed);
-    lab.engine.shard_state.set_peer_ack_watermarks(2, 2);
+    lab.engine.shard_state.set_peer_ack_watermarks(AckWatermarks::all_at(2));
     lab.engine.release_queued_packets(lab.now);
     let lengths: Vec<u16> = outbox_frames(lab).iter().map(|frame| parse_output(frame).ip_len()).collect();
     assert_eq!(lengths, [9216]);

@@ -24,7 +24,10 @@ fn syn(client_port: u16) -> Vec<u8> {
 /// below `by_all_peers`.
 fn set_acked_below(c: &mut EngineCluster, by_any_peer: u64, by_all_peers: u64) {
     let now = c.node(1).now;
-    c.node(1).engine.shard_state.set_peer_ack_watermarks(by_any_peer, by_all_peers);
+    c.node(1)
+        .engine
+        .shard_state
+        .set_peer_ack_watermarks(AckWatermarks { by_any_peer, ..AckWatermarks::all_at(by_all_peers) });
     c.node(1).engine.release_queued_packets(now);
 }
 

@@ -1,5 +1,5 @@
 //! Monitors replication, keeps the summary in this node's heartbeats current, and tells the engines which
-//! interfaces are down on the peers.
+//! interfaces are down on the peers, and which peers are drained.
 
 use super::{NodeHealth, collect};
 use crate::core::blocking::run_blocking;
@@ -11,6 +11,7 @@ use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::route::PortSet;
 use tidegate_dataplane::time::Now;
 use tidegate_health::condition::Condition;
+use tidegate_health::drained::DrainMonitor;
 use tidegate_health::replication::{LinkProgress, ReplicationMonitor};
 use tidegate_netlink::MirrorUpdate;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
@@ -18,13 +19,21 @@ use tidegate_util::lock;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// What the engines know of the peers' health.
+#[derive(Clone, PartialEq, Default)]
+struct PeerHealth {
+    ports_down: Vec<(u16, PortSet)>,
+    drained: BTreeSet<u16>,
+}
+
 /// Never returns.
 pub(crate) async fn advertise_health(node: Arc<Node>) {
     let (mut elections, mut kernel_updates) =
         (node.redundancy.watch_election(), node.core.kernel_mirror.subscribe_updates());
     let mut monitor = ReplicationMonitor::default();
     let mut previous_fitness: u8 = u8::MAX;
-    let mut known_to_workers: Option<Vec<(u16, PortSet)>> = Some(Vec::new());
+    let mut drains = DrainMonitor::default();
+    let mut known_to_workers: Option<PeerHealth> = Some(PeerHealth::default());
     loop {
         let (election, ports) = (elections.borrow_and_update().clone(), ports_up(&kernel_updates.borrow()));
         let now: Now = node.core.clock.now();
@@ -44,12 +53,18 @@ pub(crate) async fn advertise_health(node: Arc<Node>) {
             ..it
         });
         node.redundancy.publish_forwarding_advert(advert, now);
-        if known_to_workers.as_ref() != Some(&ports_down_on_peers) {
-            let down: Vec<(u16, PortSet)> = ports_down_on_peers.clone();
-            let update =
-                move |engine: &mut Engine, _: Now| engine.forwarder.set_ports_down_on_peers(down.clone());
+        let peers = PeerHealth {
+            ports_down: ports_down_on_peers,
+            drained: drains.update(advert, &election.forwarding_adverts, now),
+        };
+        if known_to_workers.as_ref() != Some(&peers) {
+            let PeerHealth { ports_down, drained } = peers.clone();
+            let update = move |engine: &mut Engine, _: Now| {
+                engine.forwarder.set_ports_down_on_peers(ports_down.clone());
+                engine.shard_state.set_drained_peers(drained.clone());
+            };
             let unresponsive_workers: Vec<u16> = node.core.workers.run_on_all(update).await.1;
-            known_to_workers = unresponsive_workers.is_empty().then_some(ports_down_on_peers);
+            known_to_workers = unresponsive_workers.is_empty().then_some(peers);
         }
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}

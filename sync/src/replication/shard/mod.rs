@@ -44,7 +44,7 @@ use idle_query::PendingIdleQueries;
 use log_head_history::ChangeLogHeadHistory;
 use peer::PeerReplication;
 use std::sync::Arc;
-use tidegate_dataplane::engine::{PEERS_MAX, PeerIndex, ShardState};
+use tidegate_dataplane::engine::{AckWatermarks, PEERS_MAX, PeerIndex, ShardState};
 use tidegate_dataplane::injected_bug::{InjectedBug, is_injected};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -360,10 +360,22 @@ impl ShardReplicator {
         (self.any_peer_acked_below_seq, self.all_peers_acked_below_seq) = (one.unwrap_or(u64::MAX), all);
         // First packets that are held until peers acknowledge their sessions wait only for connected peers. A
         // peer that is reachable only from a third node cannot acknowledge, and would only delay them.
-        let connected = || in_sync_peers().filter_map(linked_peer).map(|peer| confirmed_below(peer));
-        let acked_by_one = connected().max().unwrap_or(u64::MAX);
-        let acked_by_all = connected().min().unwrap_or(u64::MAX);
-        state.set_peer_ack_watermarks(acked_by_one, acked_by_all);
+        let connected = || in_sync_peers().filter_map(linked_peer).map(|peer| &**peer);
+        let timeout_ms: u64 = state.policy().map_or(0, |it| it.replication().setup_ack_timeout_ms.into());
+        let is_silent = |peer: &PeerReplication| {
+            let awaited = peer.unacked_batches.iter().find(|batch| batch.is_urgent);
+            awaited.is_some_and(|it| now.ms_since(it.first_item_added_at.max(peer.last_ack_at)) >= timeout_ms)
+        };
+        let forwarding = connected().filter(|peer| {
+            confirmed_below(peer) > 0 && !is_silent(peer) && !state.is_peer_drained(peer.incarnation.node)
+        });
+        let watermarks = AckWatermarks {
+            by_any_peer: connected().map(confirmed_below).max().unwrap_or(u64::MAX),
+            by_all_peers: connected().map(confirmed_below).min().unwrap_or(u64::MAX),
+            // The peer needs only the new session, so the automatic wait does not depend on the end of a resync.
+            by_forwarding_peers: forwarding.map(|peer| peer.acked_below_seq).min().unwrap_or(u64::MAX),
+        };
+        state.set_peer_ack_watermarks(watermarks);
         if release_below > self.tombstones_released_below_seq {
             self.tombstones_released_below_seq = release_below;
             state.mark_tombstones_acked_below(release_below);

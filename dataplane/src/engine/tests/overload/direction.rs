@@ -5,7 +5,7 @@ use crate::engine::tests::park::drain_outbox;
 
 fn node_with_silent_peer(policy: &str) -> EngineLab {
     let mut lab = overload_pair(policy).nodes.remove(0);
-    lab.engine.shard_state.set_peer_ack_watermarks(1, 1);
+    lab.engine.shard_state.set_peer_ack_watermarks(AckWatermarks::all_at(1));
     lab.engine.release_queued_packets(lab.now);
     lab
 }

@@ -220,7 +220,7 @@ fn only_active_node_forwards_first_packet_at_once() {
     let mut site = Site::pair(OneZone, GROUP_NAT);
     site.set_routes(&[ProviderA], &[]);
     let lab = site.active();
-    lab.engine.shard_state.set_peer_ack_watermarks(1, 1);
+    lab.engine.shard_state.set_peer_ack_watermarks(AckWatermarks::all_at(1));
     lab.engine.release_queued_packets(lab.now);
     assert_eq!(site.start(Lan, outbound(V6, proto::UDP, 4000)).to, ProviderA);
 }

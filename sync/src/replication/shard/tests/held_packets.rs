@@ -145,3 +145,64 @@ fn first_packets_ignore_indirectly_reachable_peer() {
     let timeouts = cluster.nodes[0].workers[0].engine.shard_state.counters().queued_packets.setup_timeouts;
     assert_eq!((created, timeouts), (100, 0));
 }
+
+/// Creates three nodes whose policy would let a reply open a session.
+fn cluster_permitting_replies(setup_ack: &str) -> TestCluster {
+    let mut cluster = TestCluster::connected(&[NodeConfig::default(); 3]);
+    let rule = "[[rule]]\nname = 'back'\nfrom = 'inside'\nto = 'outside'\nsource = 'any'\n\
+                destination = 'any'\napplication = 'any'\naction = 'permit'";
+    apply_replication_settings(&mut cluster, &format!("setup_ack = '{setup_ack}'\n{rule}"));
+    cluster.run_for_ms(10);
+    cluster
+}
+
+/// Starts flow `n` on node 0, and returns for how long its first packet is held.
+fn hold_time_ms(cluster: &mut TestCluster, n: u16) -> u64 {
+    let before = outbox_packets(cluster, 0);
+    assert!(!cluster.send_packet(0, n, true), "flow {n} did not wait");
+    let released_after = (1..1_000).find(|_| {
+        cluster.run_for_ms(1);
+        outbox_packets(cluster, 0) > before
+    });
+    released_after.unwrap()
+}
+
+/// Fails if every flow waits for a silent peer, if `setup_ack` skips that peer, or if the peer stays skipped once
+/// it answers.
+#[test]
+fn automatic_wait_skips_silent_peer() {
+    for (setup_ack, skips) in [("none", true), ("all", false)] {
+        let mut cluster = cluster_permitting_replies(setup_ack);
+        cluster.set_delay(0, 2, 1_000);
+        assert!(hold_time_ms(&mut cluster, 1) >= 150);
+        assert_eq!(hold_time_ms(&mut cluster, 2) < 60, skips, "{setup_ack}");
+        cluster.set_delay(0, 2, 60);
+        cluster.run_for_ms(2_000);
+        assert!((60..150).contains(&hold_time_ms(&mut cluster, 3)));
+    }
+}
+
+/// Fails if a flow waits for a distant drained peer, or if `setup_ack` skips that peer.
+#[test]
+fn automatic_wait_skips_drained_peer() {
+    for (setup_ack, skips) in [("none", true), ("all", false)] {
+        let mut cluster = cluster_permitting_replies(setup_ack);
+        cluster.set_delay(0, 2, 60);
+        assert!(hold_time_ms(&mut cluster, 1) >= 60);
+        let drained = cluster.nodes[2].incarnation.node;
+        cluster.nodes[0].workers[0].engine.shard_state.set_drained_peers([drained].into());
+        assert_eq!(hold_time_ms(&mut cluster, 2) < 60, skips, "{setup_ack}");
+    }
+}
+
+/// Fails if flows wait until their timeout although the peer has acknowledged them, or if one full table ends the
+/// wait for the other peer.
+#[test]
+fn automatic_wait_outlasts_resync_and_full_table() {
+    let mut cluster = cluster_permitting_replies("none");
+    let mut peers = cluster.nodes[0].workers[0].replicator.peers.iter_mut().flatten();
+    peers.next().unwrap().needs_resync = true;
+    peers.next().unwrap().is_peer_table_full = true;
+    cluster.run_for_ms(10);
+    assert!(hold_time_ms(&mut cluster, 1) < 60);
+}

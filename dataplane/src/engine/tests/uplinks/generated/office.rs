@@ -100,7 +100,7 @@ impl Office {
         self.site.cluster.replicate();
         for lab in &mut self.site.cluster.nodes {
             let head = lab.engine.shard_state.change_log_head();
-            lab.engine.shard_state.set_peer_ack_watermarks(head, head);
+            lab.engine.shard_state.set_peer_ack_watermarks(AckWatermarks::all_at(head));
             lab.engine.release_queued_packets(lab.now);
         }
     }
