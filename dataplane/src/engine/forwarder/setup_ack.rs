@@ -17,8 +17,9 @@ use crate::drops::DropReason;
 use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{AckWatermarks, Forwarder, Frame, ShardState, Verdict, hot_flag};
-use crate::session::EndReason;
+use crate::route::{PortId, TUNNEL_PORT};
 use crate::session::record::SessionId;
+use crate::session::{Direction, EndReason};
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::{SetupAck, SetupAckTimeoutAction};
@@ -91,6 +92,7 @@ impl Forwarder {
         &self,
         state: &ShardState,
         slot: SlotId,
+        egress_port: PortId,
         now: Now,
     ) -> bool {
         let has_peer: bool = self
@@ -107,11 +109,23 @@ impl Forwarder {
         };
         let is_only_active_node: bool = !policy.groups().is_empty()
             && policy.groups().iter().all(|it| self.is_active_for_group(it.id, now));
-        !is_only_active_node
-            && state
-                .evaluator()
-                .permission_for_reply_as_new_flow(slot)
-                .is_some_and(|it| it.skips_tcp_checks || !needs_unchecked_rule)
+        if is_only_active_node && self.is_reply_sent_to_active_node(state, slot, egress_port) {
+            return false;
+        }
+        state
+            .evaluator()
+            .permission_for_reply_as_new_flow(slot)
+            .is_some_and(|it| it.skips_tcp_checks || !needs_unchecked_rule)
+    }
+
+    /// Returns true if the session's replies are addressed to this node, provided that it is active for all groups.
+    /// Otherwise, a router may return them through a standby.
+    fn is_reply_sent_to_active_node(&self, state: &ShardState, slot: SlotId, egress_port: PortId) -> bool {
+        self.has_virtual_address_on(egress_port)
+            || egress_port == TUNNEL_PORT
+            || state.nat.public_source(&state.sessions, slot, Direction::Original).is_some_and(|address| {
+                self.is_virtual_address(address) || state.routes.is_local_address(address)
+            })
     }
 
     /// Holds the first packet of a new session until peers acknowledge the session as `required_ack`

@@ -18,7 +18,7 @@ use crate::names::ZoneId;
 use crate::packet::build::RouterAdvertisement;
 use crate::packet::rewrite::convert_to_echo_reply;
 use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet, build};
-use crate::route::PortId;
+use crate::route::{PortId, PortSet};
 use crate::time::Now;
 use std::sync::Arc;
 
@@ -38,6 +38,8 @@ pub(in crate::engine) struct VirtualAddressState {
     configured: Arc<VirtualAddresses>,
     /// Each address with its index in `configured`, sorted for binary search.
     sorted_index: Vec<(Addr, usize)>,
+    /// The interfaces that have a virtual address.
+    ports: PortSet,
     /// The last reported claim to each address in `configured`: the time, the claimant's MAC address, and
     /// whether this node was also active.
     last_claims: Vec<Option<(Now, Mac, bool)>>,
@@ -97,6 +99,7 @@ impl Forwarder {
         addresses: Arc<VirtualAddresses>,
     ) -> Arc<VirtualAddresses> {
         state.routing.virtual_addresses = Arc::clone(&addresses);
+        self.virtual_addresses.ports = addresses.addresses.iter().map(|entry| entry.port).collect();
         let previous = std::mem::replace(&mut self.virtual_addresses.configured, addresses);
         let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } =
             &mut self.virtual_addresses;
@@ -142,6 +145,10 @@ impl Forwarder {
     /// Returns true if `address` is a virtual address on the interface `port`.
     pub(in crate::engine) fn is_virtual_address_on(&self, port: PortId, address: Addr) -> bool {
         self.virtual_addresses.find_on_port(port, address).is_some()
+    }
+
+    pub(in crate::engine) fn has_virtual_address_on(&self, port: PortId) -> bool {
+        self.virtual_addresses.ports.contains(port)
     }
 
     /// Returns true if `address` is a virtual address of `group`.

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::tests::park::drain_outbox;
+use crate::route::TUNNEL_PORT;
 
 fn node_with_silent_peer(policy: &str) -> EngineLab {
     let mut lab = overload_pair(policy).nodes.remove(0);
@@ -68,4 +69,39 @@ fn overflowing_flows_keep_their_order() {
             assert!(frames.map(|frame| frame.len() - 42).eq(0..200), "flow {flow} of {flows}");
         }
     }
+}
+
+#[test]
+fn active_node_waits_if_reply_may_pass_standby() {
+    let nat = "[[static_nat]]\nname = 'host'\nzone = 'outside'\noutside = '192.0.2.9'\ninside = '10.2.0.11'";
+    let second_group = "[[group]]\nid = 2\naddresses.inside = '10.2.0.2'";
+    for (addresses, tables, waits) in [
+        ("inside = '10.2.0.1'", "", true),
+        ("inside = '10.2.0.1'", nat, true),
+        ("inside = ['10.2.0.1', '192.0.2.9']", nat, false),
+        ("inside = '10.2.0.1', outside = '10.1.0.1'", "", false),
+        ("inside = '10.2.0.1', outside = '10.1.0.1'", second_group, true),
+    ] {
+        let group = format!("[[group]]\nid = 1\naddresses = {{ {addresses} }}\n{tables}");
+        let mut lab = node_with_silent_peer(&policy_with(&group));
+        activate_first_group(&mut lab);
+        let expected = if waits { Verdict::Consumed } else { Verdict::Transmit(OUT) };
+        assert_eq!(lab.send(&dns_flow(OFFICE_HOST, RESOLVER, 0), 0, 0, 0).0, expected, "{group}");
+    }
+}
+
+#[test]
+fn active_node_enters_tunnel_without_waiting() {
+    let mut lab = node_with_silent_peer(&policy_with("[[group]]\nid = 1\naddresses.inside = '10.2.0.1'"));
+    activate_first_group(&mut lab);
+    let [inside, outside] = [IN, OUT].map(|port| lab.engine.shard_state.routes.port(port).unwrap().clone());
+    let mut builder = SnapshotBuilder::new(2000);
+    builder.port(inside).port(PortInfo { id: TUNNEL_PORT, ..outside });
+    for (port, host) in [(IN, OFFICE_HOST), (TUNNEL_PORT, RESOLVER)] {
+        let hop = NextHop { port: Some(port), gateway: None, weight: 1, mtu: None };
+        builder.add_route(ip(host).to_ip().into(), Route::Via(vec![hop]));
+        builder.add_neighbour(port, ip(host), gateway_mac(port));
+    }
+    lab.engine.shard_state.set_routes(Arc::new(builder.build()));
+    assert_eq!(lab.send(&dns_flow(OFFICE_HOST, RESOLVER, 0), 0, 0, 0).0, Verdict::Transmit(TUNNEL_PORT));
 }

@@ -2,6 +2,7 @@
 //! the default routes lead to the zone `outside`.
 
 use super::*;
+use crate::group::{ActiveGroups, GroupId, VirtualAddresses};
 
 // Hosts in the zone `inside`.
 pub(super) const BUSY_HOST: &str = "10.2.0.10";
@@ -105,6 +106,18 @@ pub(super) fn two_shards(policy: &str) -> [EngineLab; 2] {
         lab.set_policy(policy);
         lab
     })
+}
+
+/// Installs the virtual addresses of the policy, and makes the node active for group 1.
+pub(super) fn activate_first_group(lab: &mut EngineLab) -> Arc<ActiveGroups> {
+    let (groups, state) = (Arc::<ActiveGroups>::default(), &mut lab.engine.shard_state);
+    groups.renew_lease(Now(u64::MAX));
+    groups.activate(GroupId(1), 1);
+    let port_named = |name: &str| Some(if name == "inside" { IN } else { OUT });
+    let addresses = VirtualAddresses::of_groups(state.policy().unwrap().groups(), port_named);
+    lab.engine.forwarder.set_shared_active_groups(groups.clone());
+    lab.engine.forwarder.set_virtual_addresses(state, Arc::new(addresses));
+    groups
 }
 
 /// Returns the interface behind which `host` is.
