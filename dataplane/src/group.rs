@@ -15,7 +15,7 @@ use crate::time::Now;
 use ipnet::Ipv6Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 pub use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, SERVICE_ENDPOINTS_MAX, ServiceEndpoint};
 
 /// A virtual address. Only the active node of its redundancy group answers for it.
@@ -139,6 +139,8 @@ pub struct ActiveGroups {
     /// Activation number, indexed by group; 0 or `RETIRED_ACTIVATION_NUMBER` if this node is not active. A new number makes the
     /// engines announce the group's addresses again.
     activation_number_by_group: [AtomicU32; 256],
+    /// ID of the live peer that is active, indexed by group; 0 if there is none.
+    active_peer_by_group: [AtomicU16; 256],
     /// Expiry time of the lease, which the failover thread renews while it runs. From then on, the engines
     /// answer for no virtual address.
     lease_expiry_ms: AtomicU64,
@@ -153,6 +155,7 @@ impl Default for ActiveGroups {
             peers_reachable: AtomicBool::new(false),
             is_exclusively_active: AtomicBool::new(false),
             activation_number_by_group: [const { AtomicU32::new(0) }; 256],
+            active_peer_by_group: [const { AtomicU16::new(0) }; 256],
             lease_expiry_ms: AtomicU64::new(0),
         }
     }
@@ -190,6 +193,15 @@ impl ActiveGroups {
     /// Deactivates the group without notifying hosts. The node that takes over announces the addresses.
     pub fn deactivate(&self, group: GroupId) {
         self.activation_number_by_group[usize::from(group.0)].store(0, Ordering::Release);
+    }
+
+    /// Records the ID of the live peer that is active for the group.
+    pub fn set_active_peer(&self, group: GroupId, peer: Option<u16>) {
+        self.active_peer_by_group[usize::from(group.0)].store(peer.unwrap_or(0), Ordering::Release);
+    }
+
+    pub(crate) fn active_peer(&self, group: GroupId) -> Option<u16> {
+        Some(self.active_peer_by_group[usize::from(group.0)].load(Ordering::Acquire)).filter(|id| *id != 0)
     }
 
     /// Sets the lease: the engines may answer for this node's active groups until `until`.

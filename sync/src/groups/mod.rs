@@ -217,6 +217,13 @@ pub struct GroupStatus {
     pub address_probe_seq: u32,
 }
 
+impl GroupStatus {
+    /// Returns the ID of the active node, if that is a live peer.
+    pub fn active_peer(&self, view: &ElectionClusterView<'_>) -> Option<u16> {
+        self.active_node_claim.active_node.filter(|id| view.is_alive(*id)).map(|id| id.node)
+    }
+}
+
 /// The election state of all redundancy groups on one node.
 ///
 /// Call [`GroupElection::evaluate`] to advance the election. Then apply [`GroupElection::status`] to the

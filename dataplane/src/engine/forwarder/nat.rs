@@ -248,11 +248,8 @@ impl Forwarder {
             PostNatSourceAddress::OneToOne(src) => Tuple { src, ..ctx.tuple },
             PostNatSourceAddress::Shared(addresses) => {
                 let src = *addresses.first()?;
-                let ports = state.nat.available_nat_ports(
-                    state.cluster_view.as_deref(),
-                    self.is_active_for_address(src, now),
-                )?;
-                let src_port = self.candidate_nat_ports(state, ports, ctx, src).next()?;
+                let range = self.port_range(state, ctx, src, now)?;
+                let src_port = self.candidate_nat_ports(state, ctx, &range).next()?;
                 Tuple { src, src_port, ..ctx.tuple }
             }
         };

@@ -76,7 +76,7 @@ impl Forwarder {
         (!state.limit_check().has_finished_session(shortage)).then_some(hit)
     }
 
-    fn port_range(
+    pub(super) fn port_range(
         &self,
         state: &ShardState,
         ctx: &PacketContext,
@@ -84,8 +84,11 @@ impl Forwarder {
         now: Now,
     ) -> Option<PortRange> {
         let is_active_address: bool = self.is_active_for_address(address, now);
-        let ports: PortBlocks =
-            state.nat.available_nat_ports(state.cluster_view.as_deref(), is_active_address)?;
+        let available =
+            |is_exclusive| state.nat.available_nat_ports(state.cluster_view.as_deref(), is_exclusive);
+        // An active node that has no share yet risks a collision rather than refuse every flow.
+        let ports: PortBlocks = available(is_active_address && !self.is_address_borrowed_by_peer(address))
+            .or_else(|| available(is_active_address))?;
         let Tuple { dst, dst_port, .. } = ctx.packet.tuple;
         Some(PortRange {
             nat_tuple: Tuple { src: address, src_port: 0, ..ctx.tuple },
@@ -103,35 +106,34 @@ impl Forwarder {
         takes_held: bool,
     ) -> Option<NatReservation> {
         let mut tries: u64 = 0;
-        let found =
-            self.candidate_nat_ports(state, range.ports, ctx, range.nat_tuple.src).find_map(|src_port| {
-                tries += 1;
-                let nat_tuple = Tuple { src_port, ..range.nat_tuple };
-                state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple).or_else(|| {
-                    takes_held
-                        .then(|| state.nat.reserve_held_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))?
-                })
-            });
+        let found = self.candidate_nat_ports(state, ctx, range).find_map(|src_port| {
+            tries += 1;
+            let nat_tuple = Tuple { src_port, ..range.nat_tuple };
+            state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple).or_else(|| {
+                takes_held
+                    .then(|| state.nat.reserve_held_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))?
+            })
+        });
         state.counters.nat_port_searches += 1;
         state.counters.nat_ports_tried += tries;
         found
     }
 
-    /// Returns the ports of the public `address` that the flow may use, in order of preference.
+    /// Returns the ports of the range's public address that the flow may use, in order of preference.
     pub(super) fn candidate_nat_ports(
         &self,
         state: &ShardState,
-        ports: PortBlocks,
         ctx: &PacketContext,
-        address: Addr,
+        range: &PortRange,
     ) -> impl Iterator<Item = u16> {
+        let (ports, address) = (range.ports, range.nat_tuple.src);
         let (nat, is_local_address) =
             (state.nat.nat_rules(), state.nat.is_local_snat_address(&state.routes, address));
-        // A node without the full port range may only use its own port blocks (its share of the ports). Low
+        // Privileged ports are in no node's share, so the address's active node always keeps them. Low
         // ICMP identifiers are avoided on interface addresses, because the kernel numbers its own queries
         // from 1.
-        let allow_privileged =
-            ports == PortBlocks::ALL && !(is_local_address && ctx.tuple.protocol == proto::ICMP);
+        let allow_privileged = (range.is_active_address || ports == PortBlocks::ALL)
+            && !(is_local_address && ctx.tuple.protocol == proto::ICMP);
         let ports = if is_local_address { ports.usable_on_local_address(ctx.tuple.protocol) } else { ports };
         let is_local_udp_port = move |port: u16| {
             is_local_address && ctx.tuple.protocol == proto::UDP && state.nat.has_local_udp_listener(port)

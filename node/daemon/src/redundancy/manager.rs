@@ -104,6 +104,7 @@ impl GroupManager {
         // that an expired lease affects only earlier activations.
         active_groups.renew_lease(Now(now.0 + view.failure_detection_ms));
         for group in self.election.status() {
+            active_groups.set_active_peer(group.group, group.active_peer(view));
             if active_groups.request_address_probe(group.group, group.address_probe_seq) {
                 self.workers.wake(0);
             }

@@ -83,6 +83,7 @@ impl StandaloneElection {
         active_groups.renew_lease(Now(u64::MAX));
         self.is_waiting_to_activate = false;
         for group in self.election.status() {
+            active_groups.set_active_peer(group.group, None);
             let can_serve =
                 inputs.iter().any(|it| it.group == group.group && it.priority > 0 && it.health_penalty == 0);
             match group.address_announcement_seq {

@@ -20,6 +20,7 @@ use crate::packet::rewrite::convert_to_echo_reply;
 use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet, build};
 use crate::route::{PortId, PortSet};
 use crate::time::Now;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
@@ -38,8 +39,8 @@ pub(in crate::engine) struct VirtualAddressState {
     configured: Arc<VirtualAddresses>,
     /// Each address with its index in `configured`, sorted for binary search.
     sorted_index: Vec<(Addr, usize)>,
-    /// The interfaces that have a virtual address.
-    ports: PortSet,
+    /// The interfaces on which each group has an address.
+    ports_by_group: BTreeMap<GroupId, PortSet>,
     /// The last reported claim to each address in `configured`: the time, the claimant's MAC address, and
     /// whether this node was also active.
     last_claims: Vec<Option<(Now, Mac, bool)>>,
@@ -99,7 +100,10 @@ impl Forwarder {
         addresses: Arc<VirtualAddresses>,
     ) -> Arc<VirtualAddresses> {
         state.routing.virtual_addresses = Arc::clone(&addresses);
-        self.virtual_addresses.ports = addresses.addresses.iter().map(|entry| entry.port).collect();
+        self.virtual_addresses.ports_by_group.clear();
+        for entry in &addresses.addresses {
+            self.virtual_addresses.ports_by_group.entry(entry.group).or_default().insert(entry.port);
+        }
         let previous = std::mem::replace(&mut self.virtual_addresses.configured, addresses);
         let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } =
             &mut self.virtual_addresses;
@@ -133,6 +137,24 @@ impl Forwarder {
         entries.any(|(_, entry)| self.virtual_addresses.is_active(&entry, now))
     }
 
+    /// Returns true if a live peer is active solely for groups without an address on the interface of `address`.
+    /// That peer has no public address of its own there, so it translates its hosts to this one.
+    pub(in crate::engine) fn is_address_borrowed_by_peer(&self, address: Addr) -> bool {
+        let VirtualAddressState { active_groups, ports_by_group, .. } = &self.virtual_addresses;
+        let groups_of_peers = || {
+            ports_by_group
+                .iter()
+                .filter_map(|(group, ports)| Some((active_groups.active_peer(*group)?, *ports)))
+        };
+        let has_address_on = |peer: u16, port: PortId| {
+            groups_of_peers().any(|(node, ports)| node == peer && ports.contains(port))
+        };
+        groups_of_peers().any(|(peer, ports)| {
+            let mut entries = self.virtual_addresses.entries_for_address(address);
+            entries.any(|(_, entry)| !ports.contains(entry.port) && !has_address_on(peer, entry.port))
+        })
+    }
+
     /// Returns true if no other node can be active for this node's groups.
     pub(in crate::engine) fn is_exclusively_active(&self) -> bool {
         self.virtual_addresses.active_groups.is_exclusively_active()
@@ -148,7 +170,7 @@ impl Forwarder {
     }
 
     pub(in crate::engine) fn has_virtual_address_on(&self, port: PortId) -> bool {
-        self.virtual_addresses.ports.contains(port)
+        self.virtual_addresses.ports_by_group.values().any(|ports| ports.contains(port))
     }
 
     /// Returns true if `address` is a virtual address of `group`.
