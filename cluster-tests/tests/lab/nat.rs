@@ -11,7 +11,7 @@ use tidegate_lab::sys::{StopFlag, run_in};
 use tidegate_lab::traffic::{TcpEcho, UdpEcho, check_echo, connect};
 
 use crate::common::cluster::start_cluster;
-use crate::common::ha_pair::HaPair;
+use crate::common::ha_pair::{HaPair, make_active_for_group};
 use crate::common::replication::wait_in_sync;
 use crate::common::{
     TestLab, WAIT_TIMEOUT, parse_ip, set_server_link_mtu, start_kernel_lab, start_lab, wait_for,
@@ -305,4 +305,31 @@ fn nat_replies_may_use_other_node() {
     let sessions = lab.member(2).sessions(&["--protocol", "udp"]).unwrap();
     let ports: BTreeSet<_> = sessions.iter().map(|s| s["reply"]["destination_port"].to_string()).collect();
     assert_eq!((sessions.len(), ports.len()), (200, 200));
+}
+
+/// Fails if the active node of a public address uses the ports of a peer that translates to the same address, or
+/// does not get them back when that peer dies.
+#[lab_test]
+fn two_groups_divide_one_public_address() {
+    let second_group = "[[group]]\nid = 2\naddresses = { outside = \"10.81.1.253\" }\n";
+    let nat_rule = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
+    let lab = start_cluster("natborrow", 2, true, |spec| {
+        spec.routing = Routing::Virtual;
+        spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{second_group}{nat_rule}"));
+    });
+    wait_in_sync(&lab);
+    (1..=2).for_each(|number| make_active_for_group(&lab, number, number));
+    let server = lab.server().run(|| UdpSocket::bind(lab.server_v4(3478))).unwrap().unwrap();
+    let preserves_all_ports = |first_port: u16| {
+        (first_port..u16::MAX).step_by(13 * 256).all(|port| {
+            let client = lab.client().run(|| UdpSocket::bind(("0.0.0.0", port))).unwrap().unwrap();
+            query_public_endpoint(&server, &client).port() == port
+        })
+    };
+    assert!(!preserves_all_ports(2_000));
+    lab.member(2).kill().unwrap();
+    wait_for("node1 has both groups", || {
+        lab.member(1).group_view(2).ok().filter(|it| it.active_node == Some(1))
+    });
+    assert!(preserves_all_ports(2_001));
 }

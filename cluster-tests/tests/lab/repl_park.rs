@@ -214,3 +214,28 @@ fn setup_ack_holds_first_packet_until_replicated() {
         assert_eq!(remaining.unwrap(), Vec::<Value>::new(), "node{node}: half made");
     }
 }
+
+/// Fails if flows keep waiting for a drained peer, or do not wait again once it is back in service.
+#[lab_test]
+fn automatic_wait_follows_drain() {
+    let reverse_rule = "[[rule]]\nname = 'back'\nfrom = 'inside'\nto = 'outside'\nsource = 'any'\n\
+                        destination = 'any'\napplication = 'any'\naction = 'permit'\n";
+    let lab = start_synced_cluster("drainwait", 2, |spec| {
+        (spec.routing, spec.policy) = (Routing::Asymmetric, Some(format!("{DEFAULT_POLICY}{reverse_rule}")));
+    });
+    let (server, mut ports) = (lab.server_v4(ACK_NONE_PORT), 20_000..);
+    let _echo = UdpEcho::start(&lab.server(), server).unwrap();
+    // A node counts a new session and its held packet together.
+    let created = || lab.member(1).metrics().unwrap().sum("tidegate_sessions_created_total", &[]).unwrap();
+    let mut new_flow_waits = || {
+        let (counters, created_before) = (WaitCounterBaseline::capture(lab.member(1)), created());
+        probe_udp_flows(&lab.client(), server, ports.next(), 1, Duration::ZERO).unwrap();
+        wait_until("node1 has counted the flow", || created() > created_before);
+        counters.deltas(["setup_held"]) > [0]
+    };
+    wait_until("flows wait for node2", &mut new_flow_waits);
+    lab.member(2).run_checked(&["node", "drain"]).unwrap();
+    wait_until("flows skip node2", || !new_flow_waits());
+    lab.member(2).run_checked(&["node", "undrain"]).unwrap();
+    wait_until("flows wait for node2 again", new_flow_waits);
+}
