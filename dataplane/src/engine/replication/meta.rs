@@ -66,7 +66,9 @@ const _: () = assert!(size_of::<SessionMeta>() == 64);
 /// Each direction has its own allowance. A connection that moves here needs both reports at once: until the
 /// former node has both, each of its records claims a direction and makes this node relearn the window.
 ///
-/// The low two bits mark the directions that were reported in the current interval. The other bits hold the
+/// Unverified segments have a third allowance, so that they cannot delay those reports.
+///
+/// The low three bits mark the allowances that were used in the current interval. The other bits hold the
 /// start of that interval, in ticks.
 #[derive(Clone, Copy, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
@@ -75,17 +77,27 @@ pub(super) struct TcpResumeThrottle(u16);
 impl TcpResumeThrottle {
     const TICK_MS: u32 = 128;
     const INTERVAL_TICKS: u16 = 8;
-    const DIRECTION_BITS: u32 = 2;
+    pub(super) const INTERVAL_MS: u32 = Self::TICK_MS * Self::INTERVAL_TICKS as u32;
+    const ALLOWANCE_BITS: u32 = 3;
+    const UNVERIFIED_BIT: u16 = 1 << 2;
 
     /// Returns true if `direction` has not been reported in the current interval of about a second, and marks
     /// it as reported.
     pub(super) fn try_acquire(&mut self, direction: Direction, now_ms32: u32) -> bool {
+        self.try_acquire_bit(1 << direction as u16, now_ms32)
+    }
+
+    /// Like `try_acquire`, for an unverified segment in either direction.
+    pub(super) fn try_acquire_for_unverified(&mut self, now_ms32: u32) -> bool {
+        self.try_acquire_bit(Self::UNVERIFIED_BIT, now_ms32)
+    }
+
+    fn try_acquire_bit(&mut self, bit: u16, now_ms32: u32) -> bool {
         let now = (now_ms32 / Self::TICK_MS) as u16;
-        let elapsed = now.wrapping_sub(self.0 >> Self::DIRECTION_BITS) & (u16::MAX >> Self::DIRECTION_BITS);
+        let elapsed = now.wrapping_sub(self.0 >> Self::ALLOWANCE_BITS) & (u16::MAX >> Self::ALLOWANCE_BITS);
         if elapsed >= Self::INTERVAL_TICKS {
-            self.0 = now << Self::DIRECTION_BITS;
+            self.0 = now << Self::ALLOWANCE_BITS;
         }
-        let bit: u16 = 1 << direction as u16;
         let is_due = self.0 & bit == 0;
         self.0 |= bit;
         is_due
@@ -305,6 +317,17 @@ impl SessionMetaTable {
         let reports =
             self.peer_state(peer).and_then(|p| p.session_reports_by_slot.as_ref()).filter(|_| has_sent)?;
         reports.as_slice().get(slot.0 as usize)
+    }
+
+    /// Returns the latest report of each peer that has forwarded packets of the session.
+    pub(super) fn reports_of_forwarders(
+        &self,
+        slot: SlotId,
+    ) -> impl Iterator<Item = (&PeerShardState, &PeerSessionReport)> {
+        (0u8..)
+            .zip(&self.state_by_peer)
+            .filter_map(move |(index, peer)| Some((peer, self.peer_report(slot, PeerIndex(index))?)))
+            .filter(|(_, report)| report.packet_count_low_bits != [0; 2])
     }
 
     /// Adds the increase in a peer's packet and byte counters to the session's totals, and records the time

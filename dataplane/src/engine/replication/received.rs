@@ -1,6 +1,6 @@
 //! Validates records from peers, and records what each peer has reported about a session.
 
-use super::meta::meta_flag;
+use super::meta::{TcpResumeThrottle, meta_flag};
 use super::sending::FORCE_REFRESH_BACKDATE_MS;
 use super::{NETWORK_DELAY_MARGIN_MS, PeerIndex, PeerRecordRefusal, Replication};
 use crate::addr::SessionKey;
@@ -16,6 +16,10 @@ use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 
 /// Maximum plausible idle time in a record. A correctly working peer never reports more.
 const PLAUSIBLE_IDLE_MS_MAX: u32 = TIMEOUT_S_MAX * 1000 + 86_400_000;
+
+/// Silence after which a TCP connection may have left this node. It is Linux's shortest retransmission timeout, so
+/// after a briefer absence the first retransmission passes.
+const TCP_ABSENCE_MS_MIN: u32 = 200;
 
 /// A session record from a peer, with its sender and its session table key.
 #[derive(Clone, Copy)]
@@ -212,6 +216,29 @@ impl Replication {
         if let Some(r) = &mut self.active {
             r.session_meta.get_mut(slot).set_flag(meta_flag::SHORTER_TIMEOUT_PENDING, is_pending);
         }
+    }
+
+    /// Returns true if a TCP connection whose window this node enforces has fallen silent here while a peer forwarded
+    /// segments. Those may be forged, so they do not count while the connection continues here.
+    #[cold]
+    pub(in crate::engine) fn may_have_advanced_through_peer(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        now: Now,
+    ) -> bool {
+        let Some(r) = self.active.as_ref().filter(|_| sessions.is_shared_with_peer(slot)) else {
+            return false;
+        };
+        let age_ms = |at_ms: u32| now.wrapping_ms_u32().wrapping_sub(at_ms);
+        let seen_ms: [u32; 2] = sessions.cold_lines(slot).tcp_last_seen_locally_ms;
+        let silent_ms: u32 = age_ms(seen_ms[0]).min(age_ms(seen_ms[1]));
+        // A report also stands for the segments that follow it within the peer's rate limit.
+        !seen_ms.contains(&0)
+            && silent_ms as i32 >= TCP_ABSENCE_MS_MIN as i32
+            && r.session_meta.reports_of_forwarders(slot).any(|(_, report)| {
+                age_ms(report.received_at_ms) <= silent_ms + TcpResumeThrottle::INTERVAL_MS
+            })
     }
 
     /// Returns false for a replica of which no packet has passed through this node.

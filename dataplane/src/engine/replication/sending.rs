@@ -198,6 +198,23 @@ impl Replication {
         }
     }
 
+    /// Reports about once per second that this node forwards TCP segments that it cannot verify. The record
+    /// contains none of their numbers, but shows the connection's former node that its window may be out of date.
+    #[cold]
+    pub(in crate::engine) fn log_unverified_tcp_segment(
+        &mut self,
+        sessions: &Sessions,
+        counters: &mut ReplicationCounters,
+        slot: SlotId,
+        now: Now,
+    ) {
+        let Some(r) = self.active.as_mut().filter(|_| sessions.is_shared_with_peer(slot)) else { return };
+        if r.session_meta.get_mut(slot).tcp_resume_throttle.try_acquire_for_unverified(now.wrapping_ms_u32())
+        {
+            self.log_session(sessions, counters, slot, now);
+        }
+    }
+
     /// Logs the session's current state. Returns false if the session is not replicated, or not yet.
     pub(in crate::engine) fn log_session(
         &mut self,

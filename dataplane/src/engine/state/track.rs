@@ -110,6 +110,8 @@ impl Tracker<'_> {
         }
         let flags = cold.tracking_by_direction.map(|f| f.tcp_tracking_flags);
         let seq_advanced = cold.tracking_by_direction[direction].seq_max != previous_seq_max;
+        let is_unverified: bool = observation == TrackingResult::Learned
+            && cold.tcp_last_seen_locally_ms[direction] != now.wrapping_ms_u32().max(1);
         if self.sessions.fastpath_shard().is_offloaded(slot) {
             // Remove the session from the fast path after a segment that does not fit the window, because the
             // other direction may have moved too. Also remove it if the sequence number of a SYN or FIN may
@@ -129,6 +131,11 @@ impl Tracker<'_> {
         }
         let restarts_timer = match observation {
             TrackingResult::NewConnection => return TrackResult::NewConnection,
+            TrackingResult::OutOfWindow | TrackingResult::RstOutOfWindow
+                if self.replication.may_have_advanced_through_peer(self.sessions, slot, now) =>
+            {
+                return self.track_returning_tcp(slot, direction, segment, fragmented, now);
+            }
             TrackingResult::OutOfWindow if checks.sequence_check && is_checked => {
                 return TrackResult::Refused(DropReason::TcpOutOfWindow);
             }
@@ -194,7 +201,29 @@ impl Tracker<'_> {
                 self.clock,
             );
         }
+        if is_unverified {
+            self.replication.log_unverified_tcp_segment(
+                self.sessions,
+                &mut self.counters.replication,
+                slot,
+                now,
+            );
+        }
         TrackResult::Accepted
+    }
+
+    /// Starts to relearn the window of a connection that has been on other nodes, and tracks the segment again.
+    #[cold]
+    fn track_returning_tcp(
+        &mut self,
+        slot: SlotId,
+        direction: Direction,
+        segment: &TcpHeaderFields,
+        fragmented: bool,
+        now: Now,
+    ) -> TrackResult {
+        self.sessions.cold_mut(slot).tcp_last_seen_locally_ms = [0; 2];
+        self.track_tcp(slot, direction, segment, fragmented, now)
     }
 
     /// Records whether a connection continues despite a RST. Any node may displace it if it does not, so peers

@@ -122,3 +122,65 @@ fn per_packet_routing_sends_few_records() {
     let records = logged(&mut c) - logged_before;
     assert!((1..=3 * u64::from(SECONDS + 1)).contains(&records), "{records} records");
 }
+
+// Each direction moves to another node, too far ahead to be verified there. Fails if the first node enforces its old
+// window on the connection's return, also when the rate limit has suppressed the peers' reports.
+#[test]
+fn connection_returns_from_nodes_that_verified_nothing() {
+    for (has_fastpath, away_ms) in [(false, 200), (false, 1_500), (true, 200), (true, 1_500)] {
+        let mut c = EngineCluster::new(3);
+        for lab in c.nodes.iter_mut().filter(|_| has_fastpath) {
+            lab.engine.shard_state.attach_fastpath(crate::fastpath::FastPathMemory::for_test(1000));
+            lab.engine.shard_state.set_fastpath_ports([OUT, IN].into_iter().collect());
+        }
+        c.node(1).connect(4000, 80);
+        c.wait_ms(10);
+        for offset in (1..=4).map(|round| round * 10_000_000) {
+            for _ in 0..away_ms / 10 {
+                let request = c
+                    .node(2)
+                    .verdict(OUT, tcp(true, 4000, 80, ACK, offset - 5_000_000, offset - 5_000_000, 0));
+                let reply = c
+                    .node(3)
+                    .verdict(IN, tcp(false, 4000, 80, ACK, offset - 5_000_000, offset - 5_000_000, 10));
+                assert!(all_forwarded([request, reply]));
+                c.wait_ms(10);
+            }
+            for step in 0..away_ms as u32 / 10 {
+                c.wait_ms(10);
+                assert!(
+                    all_forwarded(exchange_segments(&mut c, 1, offset + step * 10)),
+                    "{away_ms} {offset}"
+                );
+            }
+            assert_eq!(drop_reason(c.node(1).verdict(OUT, forged_segment())), DropReason::TcpOutOfWindow);
+        }
+    }
+}
+
+// Fails if unverified segments cause unlimited records, move any node's numbers, or suspend the window check of a
+// connection that continues on its node or pauses there later.
+#[test]
+fn unverified_segments_are_reported_without_effect() {
+    let mut c = EngineCluster::new(2);
+    c.node(1).connect(4000, 80);
+    c.replicate();
+    for step in 0..500 {
+        assert!(all_forwarded(exchange_segments(&mut c, 1, 0)));
+        if step < 300 {
+            c.node(2).verdict(OUT, forged_segment());
+        }
+        c.wait_ms(if step == 499 { 1_000 } else { 10 });
+        assert_eq!(
+            drop_reason(c.node(1).verdict(OUT, forged_segment())),
+            DropReason::TcpOutOfWindow,
+            "{step}"
+        );
+    }
+    let records = c.node(2).engine.shard_state.counters().replication.logged;
+    assert!((3..=6).contains(&records), "{records} records");
+    for lab in &c.nodes {
+        let cold = lab.engine.shard_state.sessions.cold_lines(crate::table::SlotId(0));
+        assert!(cold.tracking_by_direction[0].seq_max <= 1011);
+    }
+}
