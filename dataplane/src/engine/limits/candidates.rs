@@ -49,19 +49,23 @@ pub(in crate::engine) enum Shortage {
 }
 
 impl Shortage {
-    /// Returns true if, as far as its hot line shows, the session is finished and its end would help.
+    /// Returns true if, as far as its hot line shows, the session is finished.
     #[inline]
-    pub(in crate::engine) fn may_be_eased_by(&self, hot: &HotLine, now: Now) -> bool {
+    pub(in crate::engine) fn looks_finished(&self, hot: &HotLine, now: Now) -> bool {
         // For slots, handshakes have a queue of their own.
         is_idle_candidate(hot, *self != Shortage::Slots, now)
-            && match self {
-                Shortage::Slots => true,
-                Shortage::PortShare(range) | Shortage::Ports(range) => {
-                    let tuple: Tuple = hot.key().tuple(hot.is_original_low_to_high());
-                    (tuple.dst, tuple.dst_port) == range.addressed
-                        && tuple.protocol == range.nat_tuple.protocol
-                }
+    }
+
+    /// Returns true if, as far as its hot line shows, the session's end would help.
+    #[inline]
+    pub(in crate::engine) fn may_be_eased_by(&self, hot: &HotLine) -> bool {
+        match self {
+            Shortage::Slots => true,
+            Shortage::PortShare(range) | Shortage::Ports(range) => {
+                let tuple: Tuple = hot.key().tuple(hot.is_original_low_to_high());
+                (tuple.dst, tuple.dst_port) == range.addressed && tuple.protocol == range.nat_tuple.protocol
             }
+        }
     }
 }
 
@@ -82,8 +86,9 @@ pub(in crate::engine) fn is_idle_candidate(hot: &HotLine, includes_handshakes: b
 #[derive(Default)]
 struct Search {
     shortage: Option<Shortage>,
-    /// The idle time and slot of each remaining candidate, oldest last.
-    candidates: Vec<(u32, u32)>,
+    /// Whether each remaining candidate looks finished, its idle time and its slot. The last one is used first, so
+    /// that an open connection has the most time to retransmit.
+    candidates: Vec<(bool, u32, u32)>,
     samples_taken: u32,
     displacements_left: usize,
     fruitless_samples: u32,
@@ -92,14 +97,23 @@ struct Search {
 }
 
 impl Search {
-    fn take_sample(&mut self, shortage: &Shortage, sessions: &Sessions, stride: u32, now: Now) {
+    fn take_sample(
+        &mut self,
+        shortage: &Shortage,
+        sessions: &Sessions,
+        stride: u32,
+        now: Now,
+        is_candidate: impl Fn(SlotId, &HotLine) -> bool,
+    ) {
         self.samples_taken = self.samples_taken.wrapping_add(1);
         self.fruitless_samples += 1;
         let slots = (self.samples_taken % stride..sessions.slot_high_water_mark()).step_by(stride as usize);
         let hot_lines: &[HotLine] = sessions.hot_lines();
-        let idle_ms =
-            |hot: &HotLine| shortage.may_be_eased_by(hot, now).then(|| hot.idle_ms(now.wrapping_ms_u32()));
-        self.candidates.extend(slots.filter_map(|slot| Some((idle_ms(&hot_lines[slot as usize])?, slot))));
+        self.candidates.extend(slots.filter_map(|slot| {
+            let hot: &HotLine = &hot_lines[slot as usize];
+            is_candidate(SlotId(slot), hot)
+                .then(|| (shortage.looks_finished(hot, now), hot.idle_ms(now.wrapping_ms_u32()), slot))
+        }));
         self.candidates.sort_unstable();
         self.displacements_left =
             self.candidates.len().div_ceil(if stride == 1 { 1 } else { USED_PART_OF_SAMPLE });
@@ -124,11 +138,13 @@ impl CandidateSearches {
     }
 
     /// Returns the oldest candidate that `is_displaceable` accepts, unless the budget runs out first.
+    /// `is_candidate` is the cheaper test that selects the sample.
     pub(in crate::engine) fn find(
         &mut self,
         shortage: Shortage,
         sessions: &Sessions,
         now: Now,
+        is_candidate: impl Fn(SlotId, &HotLine) -> bool,
         is_displaceable: impl Fn(SlotId) -> bool,
     ) -> Option<SlotId> {
         let elapsed_ms: u64 = now.ms_since(std::mem::replace(&mut self.budget_updated_at, now));
@@ -148,7 +164,7 @@ impl CandidateSearches {
             if !search.candidates.is_empty() {
                 self.budget = self.budget.checked_sub(CANDIDATE_COST)?;
             }
-            match search.candidates.pop().map(|(idle_ms, slot)| (idle_ms, SlotId(slot))) {
+            match search.candidates.pop().map(|(_, idle_ms, slot)| (idle_ms, SlotId(slot))) {
                 Some((idle_ms, slot))
                     if sessions.hot(slot).idle_ms(now.wrapping_ms_u32()) >= idle_ms
                         && is_displaceable(slot) =>
@@ -168,7 +184,7 @@ impl CandidateSearches {
                 None => {
                     self.budget =
                         self.budget.checked_sub((sessions.slot_high_water_mark() / stride).into())?;
-                    search.take_sample(&shortage, sessions, stride, now);
+                    search.take_sample(&shortage, sessions, stride, now, &is_candidate);
                 }
             }
         }

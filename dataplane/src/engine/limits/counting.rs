@@ -16,6 +16,7 @@ use tidegate_rules::{LimitId, LimitIndex, NamedLimit};
 pub(super) const IPV6_SUBNET_LEN: u8 = 64;
 
 const NAMED_LIMIT_FLAGS: u8 = count_flag::NAMED_LIMIT_SESSIONS | count_flag::NAMED_LIMIT_HANDSHAKES;
+const CONFIGURED_LIMIT_FLAGS: u8 = NAMED_LIMIT_FLAGS | count_flag::SOURCE_LIMIT;
 /// The flags that this module maintains. The NAT component maintains the others.
 const SESSION_FLAGS: u8 = !(count_flag::NAT_PORT | count_flag::NAT_PORT_IN_OWN_BLOCKS);
 
@@ -140,6 +141,22 @@ impl Limits {
         if sessions.cold_lines(slot).counted_limit_plus_1 != 0 {
             self.set_limit_entry(sessions, slot, 0);
         }
+    }
+
+    /// Returns true if the session counts towards a named limit or `limits.sessions_per_source`.
+    pub(in crate::engine) fn is_in_configured_limits(cold: &ColdLines) -> bool {
+        cold.counted_in & CONFIGURED_LIMIT_FLAGS != 0
+    }
+
+    /// Removes the session from the counts of the policy's limits, until the next `update_counts`.
+    pub(in crate::engine) fn uncount_from_configured_limits(
+        &mut self,
+        sessions: &mut Sessions,
+        slot: SlotId,
+        real_destination: impl Fn(&Sessions) -> Addr,
+    ) {
+        let wanted: u8 = sessions.cold_lines(slot).counted_in & !CONFIGURED_LIMIT_FLAGS;
+        self.set_counts(sessions, slot, wanted, real_destination);
     }
 
     /// Returns true if the session counts towards the session limits of `limit`.

@@ -7,6 +7,7 @@ use super::{NETWORK_DELAY_MARGIN_MS, PeerIndex, Replication};
 use crate::addr::Tuple;
 use crate::engine::hot_flag;
 use crate::engine::sessions::Sessions;
+use crate::session::owner::ClusterLivenessView;
 use crate::session::record::SessionId;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
@@ -146,6 +147,18 @@ impl Replication {
         self.active
             .as_ref()
             .is_some_and(|r| r.session_meta.get(slot).reporting_peers_mask & r.alive_peers != 0)
+    }
+
+    /// Returns true if a peer's running incarnation has forwarded the session, and may have seen newer packets.
+    pub(in crate::engine) fn is_forwarded_by_live_peer(
+        &self,
+        view: &ClusterLivenessView,
+        slot: SlotId,
+    ) -> bool {
+        self.active.iter().flat_map(|r| r.session_meta.reports_of_forwarders(slot)).any(|(peer, report)| {
+            report.resync_generation >= peer.first_resync_generation
+                && peer.incarnation.is_some_and(|it| view.is_alive(it))
+        })
     }
 
     /// Returns true if every peer that has sent the session is alive.

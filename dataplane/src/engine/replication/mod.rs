@@ -221,6 +221,8 @@ pub(in crate::engine) struct Replication {
     has_echo_only_peer: bool,
     /// True if all nodes understand session supplements and the displacement claim.
     pub(in crate::engine) peers_support_supplements: bool,
+    /// When a peer last dropped out of the view.
+    pub(in crate::engine) peer_lost_at: Option<Now>,
 }
 
 /// The part of [`Replication`] that exists only while replication is enabled.
@@ -266,6 +268,7 @@ impl Replication {
             peers_support_format_1: false,
             has_echo_only_peer: false,
             peers_support_supplements: false,
+            peer_lost_at: None,
         }
     }
 

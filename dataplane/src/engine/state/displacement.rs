@@ -126,14 +126,23 @@ impl Admission<'_> {
             return None;
         }
         let mut searches = std::mem::take(&mut self.admission_state.candidate_searches);
-        let found = searches.find(shortage, self.sessions, self.clock, |slot| {
-            self.limit_check().is_displaceable(slot, &shortage)
-        });
+        let found = searches.find(
+            shortage,
+            self.sessions,
+            self.clock,
+            |slot, hot| self.limit_check().is_candidate(slot, hot, &shortage),
+            |slot| self.limit_check().is_displaceable(slot, &shortage),
+        );
         self.admission_state.candidate_searches = searches;
         found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
     }
 
     fn end_finished_session(&mut self, slot: SlotId) {
+        self.counters.sessions_displaced += 1;
+        self.sessions.merge_if_offloaded(slot);
+        if self.ownership().is_abandoned(slot, self.sessions.hot(slot), self.clock) {
+            return self.ending().end_session(slot, EndReason::Aged);
+        }
         // A peer that has seen a later packet refuses an expiry. The other reasons are final.
         let reason: EndReason = match State::from_u8(self.sessions.hot(slot).connection_state) {
             State::Reset => EndReason::Reset,
@@ -142,7 +151,6 @@ impl Admission<'_> {
         };
         let needs_claim: bool =
             self.sessions.hot(slot).protocol == proto::UDP && !self.ownership().is_sole_forwarder(slot);
-        self.counters.sessions_displaced += 1;
         self.ending().end_session_with_claim(
             slot,
             reason,

@@ -1,4 +1,4 @@
-//! Decides which sessions are finished, so that a new flow may displace them
+//! Decides which sessions are finished or abandoned, so that a new flow may displace them
 //! (`docs/internals/overload.md#finished-sessions`).
 
 use crate::addr::{Tuple, proto};
@@ -21,12 +21,22 @@ impl LimitCheck<'_> {
             .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
     }
 
+    /// Returns false for most sessions that cannot be displaced, usually from the hot line alone.
+    #[inline]
+    pub(super) fn is_candidate(&self, slot: SlotId, hot: &HotLine, shortage: &Shortage) -> bool {
+        (shortage.looks_finished(hot, self.clock) || self.ownership().is_abandoned(slot, hot, self.clock))
+            && shortage.may_be_eased_by(hot)
+    }
+
     pub(super) fn is_displaceable(&self, slot: SlotId, shortage: &Shortage) -> bool {
-        if !shortage.may_be_eased_by(self.sessions.hot(slot), self.clock) {
+        if !self.is_candidate(slot, self.sessions.hot(slot), shortage) {
             return false;
         }
         let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
-        if !shortage.may_be_eased_by(&hot, self.clock) || !self.is_finished(slot, &hot, &cold) {
+        let is_unused: bool = shortage.looks_finished(&hot, self.clock)
+            && self.is_finished(slot, &hot, &cold)
+            || self.ownership().is_abandoned(slot, &hot, self.clock);
+        if !is_unused {
             return false;
         }
         let Some(flow) =
@@ -34,16 +44,17 @@ impl LimitCheck<'_> {
         else {
             return false;
         };
-        let is_tcp: bool = hot.protocol == proto::TCP;
+        let ignores_share: bool =
+            hot.protocol == proto::TCP || self.ownership().is_orphan(slot, &hot, self.clock);
         match shortage {
             Shortage::Slots => {
-                is_tcp
+                ignores_share
                     || self.limits.source_share_hit(self.sessions, &flow).is_some()
                     || self.limits.destination_share_hit(self.sessions, &flow).is_some()
             }
             Shortage::PortShare(range) => {
                 self.has_reusable_port(slot, range)
-                    && (is_tcp
+                    && (ignores_share
                         || self
                             .nat
                             .port_share_hit(
@@ -97,6 +108,7 @@ impl LimitCheck<'_> {
         };
         let is_local: bool = self.nat.is_local_snat_address(self.routes, tuple.src);
         self.sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT != 0
+            && self.sessions.cold_lines(slot).flags & cold_flag::FULL_CONE == 0
             && Tuple { src_port: 0, ..tuple } == range.nat_tuple
             && range.ports.contains_port(tuple.src_port)
             && !nat.is_forwarded_port(tuple.src, tuple.src_port, tuple.protocol, is_local)

@@ -3,11 +3,15 @@
 use crate::addr::proto;
 use crate::engine::replication::ReceivedRecord;
 use crate::engine::state::owners::Ownership;
-use crate::session::owner::NodeIncarnation;
+use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
 use crate::session::record::{ColdLines, SessionId};
 use crate::session::replica::DeletionClaim;
 use crate::session::{Direction, State};
-use crate::table::SlotId;
+use crate::table::{HotLine, SlotId};
+use crate::time::Now;
+
+/// Time after the loss of a peer in which its busy connections reach the remaining nodes.
+const TAKEOVER_SETTLE_MS: u64 = 3_000;
 
 pub(super) fn is_open_connection(state: State) -> bool {
     matches!(state, State::Established | State::HalfClosed)
@@ -61,12 +65,45 @@ impl Ownership<'_> {
         if !self.sessions.is_shared_with_peer(slot) {
             return true;
         }
+        !self.replication.is_idle_query_pending(slot) && !self.involves_lost_peer(view, slot)
+    }
+
+    fn involves_lost_peer(&self, view: &ClusterLivenessView, slot: SlotId) -> bool {
         let id: SessionId = self.sessions.cold_lines(slot).id();
         let origin = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
         let is_origin_alive = self.is_created_here(id) || view.is_alive(origin);
-        !self.replication.is_idle_query_pending(slot)
-            && self.replication.are_reporting_peers_alive(slot)
-            && is_origin_alive
+        !is_origin_alive || !self.replication.are_reporting_peers_alive(slot)
+    }
+
+    /// Returns true if the session has timed out since the loss of a peer, and remains only because that peer may
+    /// have seen a later packet (`docs/internals/overload.md#orphaned-sessions`).
+    #[inline]
+    pub(super) fn is_orphan(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
+        let (Some(view), Some(lost_at)) = (self.cluster_view, self.replication.peer_lost_at) else {
+            return false;
+        };
+        let [timeout_ms, _] = self.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class);
+        let overdue_ms: u32 = hot.idle_ms(now.wrapping_ms_u32()).saturating_sub(timeout_ms);
+        // A session that already looked expired while the peer was alive was in use, or its owner would have ended it.
+        let was_in_use: bool =
+            u64::from(overdue_ms) > now.ms_since(lost_at) + u64::from(view.failure_detection_ms);
+        hot.in_use()
+            && overdue_ms > 0
+            && (!was_in_use || now.ms_since(lost_at) > u64::from(timeout_ms))
+            && self.sessions.is_shared_with_peer(slot)
+            && self.involves_lost_peer(view, slot)
+    }
+
+    /// Returns true for an orphan that has had time to show a packet, and that no other live node has forwarded.
+    #[inline]
+    pub(super) fn is_abandoned(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
+        self.replication.peer_lost_at.is_some_and(|at| now.ms_since(at) >= TAKEOVER_SETTLE_MS)
+            && self.is_orphan(slot, hot, now)
+            && self.is_in_sync()
+            && self
+                .cluster_view
+                .as_ref()
+                .is_some_and(|view| !self.replication.is_forwarded_by_live_peer(view, slot))
     }
 
     /// Returns true if this node owns the session, and no live peer has forwarded it.

@@ -89,6 +89,12 @@ impl SessionSettings<'_> {
         self.limits.uncount(self.sessions, slot, real_destination_of(self.nat, slot));
     }
 
+    /// Stops counting the session towards the policy's limits until its next packet.
+    pub(super) fn suspend_limit_counts(&mut self, slot: SlotId) {
+        self.sessions.hot_mut(slot).flags |= hot_flag::NEEDS_REEVALUATION;
+        self.limits.uncount_from_configured_limits(self.sessions, slot, real_destination_of(self.nat, slot));
+    }
+
     /// Starts or stops counting for fair share, and counts some of the sessions that were created before it
     /// started. The sweep calls this.
     #[inline]

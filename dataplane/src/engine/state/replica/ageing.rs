@@ -6,6 +6,7 @@
 //! discards the replica, normally without a tombstone.
 
 use crate::engine::ShardState;
+use crate::engine::limits::Limits;
 use crate::engine::replication::{IdleQuery, SessionUpdateReason};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
@@ -33,6 +34,7 @@ impl ShardState {
         if idle_ms > local_expiry_ms {
             return idle_ms > shared_expiry_ms
                 || self.ownership().may_expire_without_grace(slot)
+                || self.is_orphan_in_limits(slot, hot, now)
                 || is_injected(InjectedBug::AgedByReplicas);
         }
         self.replication
@@ -44,6 +46,11 @@ impl ShardState {
                 now,
             )
             .is_some()
+    }
+
+    fn is_orphan_in_limits(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
+        self.ownership().is_orphan(slot, hot, now)
+            && Limits::is_in_configured_limits(self.sessions.cold_lines(slot))
     }
 
     /// Handles a session that the sweep found expired or due for an update. Depending on ownership, this
@@ -79,6 +86,9 @@ impl ShardState {
         }
         if is_injected(InjectedBug::AgedByReplicas) {
             return self.ending().end_session(slot, EndReason::Aged);
+        }
+        if idle_ms <= shared_expiry_ms && self.is_orphan_in_limits(slot, &hot, now) {
+            return self.settings().suspend_limit_counts(slot);
         }
         if !self.ownership().is_local_owner(slot) {
             if idle_ms > shared_expiry_ms {

@@ -162,6 +162,10 @@ impl ReplicaApplier<'_> {
             self.replication.set_claim_refused(slot, false);
         }
         let has_new_path: bool = self.path_follower().merge_path(slot, record, has_newer_packet);
+        if has_newer_packet && self.replication.peer_lost_at.is_some() {
+            // The session may have been an orphan, which counts towards no limit.
+            self.settings().update_limit_counts(slot);
+        }
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
         let is_revived = was_past_timeout && has_newer_packet && self.ownership().is_local_owner(slot);
         if merged.has_inferred_tcp_flags || is_revived {

@@ -147,10 +147,12 @@ impl ReplicaApplier<'_> {
         let owner = self.cluster_view.as_ref().map(|v| v.owner(deletion.id));
         let me = self.cluster_view.as_ref().map(|v| v.local_node);
         let class = self.sessions.hot(slot).timeout_class;
-        let expired_for_both_owners =
-            owner == me && deletion.idle_ms > self.sessions.expiry_times().effective_timeout_ms(class);
+        // Any node may displace an orphan.
+        let is_expired_for_both = (owner == me
+            || self.ownership().is_orphan(slot, self.sessions.hot(slot), now))
+            && deletion.idle_ms > self.sessions.expiry_times().effective_timeout_ms(class);
         if owner != Some(sender)
-            && !expired_for_both_owners
+            && !is_expired_for_both
             && deletion.claim != Some(DeletionClaim::Displacement)
         {
             return ApplyOutcome::Refused(PeerRecordRefusal::NotOwner);

@@ -78,6 +78,9 @@ impl ShardState {
     pub fn set_cluster_view(&mut self, view: Arc<ClusterLivenessView>) {
         self.nat.update_nat_for_view(self.cluster_view.as_deref(), &view, self.clock);
         self.replication.update_peers_for_view(&view);
+        if self.cluster_view.iter().flat_map(|old| old.alive_nodes()).any(|node| !view.is_alive(*node)) {
+            self.replication.peer_lost_at = Some(self.clock);
+        }
         self.cluster_view = Some(view);
         self.update_failure_detection_time();
     }

@@ -16,6 +16,7 @@ mod reverse_path;
 mod several_nodes;
 mod syn_challenge;
 mod syn_floods;
+mod takeover;
 mod traffic;
 
 use super::nat::parse_output;
