@@ -36,7 +36,8 @@ fn wait_condition(node: LabMember<'_>, code: &str) -> String {
 }
 
 /// Fails if both nodes announce routes although they cannot replicate, if neither does after the remaining node is
-/// drained or stopped, or if a node with a failed interface or a mistyped zone attracts traffic.
+/// drained or stopped, or if a node attracts traffic directly after a long pause, with a failed interface or with a
+/// mistyped zone.
 #[lab_test]
 fn ecmp_routes_lead_only_to_working_paths() {
     let lab = start_cluster("withdraw", 2, true, |spec| spec.routing = Routing::Ecmp);
@@ -54,6 +55,15 @@ fn ecmp_routes_lead_only_to_working_paths() {
         assert_eq!(exit_code(node, "status --require redundant --wait 1m"), 0);
     }
     wait_announcing([true, true]);
+
+    nodes[1].freeze().unwrap();
+    sleep(Duration::from_secs(3));
+    let content = || std::fs::read_to_string(ready_file(nodes[1])).ok();
+    let expired = content();
+    nodes[1].thaw().unwrap();
+    wait_until("node2 announces its routes again", || content().is_some_and(|it| Some(it) != expired));
+    assert_eq!(exit_code(nodes[1], "status --require ready"), 0, "node2 announced its routes too early");
+    wait_in_sync(&lab);
 
     lab.change_link(1, 2, LinkChange { cut: Some(true), ..LinkChange::NO_CHANGE }).unwrap();
     wait_announcing([true, false]);

@@ -31,6 +31,8 @@ pub struct EngineMetrics {
     pub packets_awaiting_session_and_ack: (u32, u32),
     /// The number of sessions offloaded to the fast path, and the fast path's traffic per port.
     pub fastpath_sessions_and_traffic: (u32, Vec<(PortId, PortTraffic)>),
+    /// True while the worker forwards nothing, because it may have missed a policy change during a stall.
+    pub is_policy_stale: bool,
     /// The replication status, or `None` until the node first becomes a cluster member.
     pub replication_status: Option<ShardStatus>,
 }
@@ -66,6 +68,13 @@ impl NodeWorkers {
                 capacity: sum.capacity + s.capacity,
             }
         })
+    }
+
+    /// Returns true if a worker has suspended forwarding after a stall. Waits for two publications, because a worker
+    /// may make the first before it has noticed the stall.
+    pub async fn is_any_policy_stale(&self) -> bool {
+        self.fresh_metrics().await;
+        self.fresh_metrics().await.engine_metrics_by_worker().any(|(_, it)| it.is_policy_stale)
     }
 
     /// Waits for each worker's next periodic publication, so that the returned metrics include everything

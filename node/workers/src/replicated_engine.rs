@@ -109,6 +109,7 @@ impl PacketPipeline for ReplicatedEngine {
                 engine.shard_state.offloaded_sessions(),
                 engine.shard_state.fastpath_traffic().collect(),
             ),
+            is_policy_stale: engine.shard_state.is_policy_stale(),
             replication_status: self
                 .replicator
                 .as_ref()

@@ -23,6 +23,8 @@ const READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A problem must persist this long before a ready node signals that it is not ready, because a new policy
 /// does not reach all nodes at the same moment.
 const NOT_READY_DEBOUNCE: Duration = Duration::from_secs(1);
+/// Readers treat a file that has not changed for this long as absent.
+const FILE_LIFETIME_S: u64 = 3;
 /// Time in which a peer learns that this node is stopping, and writes its own file.
 const PEER_ANNOUNCEMENT_TIME: Duration = Duration::from_millis(1_250);
 /// The start of the file's content, which is followed by the system uptime in seconds.
@@ -37,13 +39,22 @@ pub(crate) async fn maintain_ready_file(
 ) {
     let mut signal = DebouncedReadiness::default();
     // The file's current state. It starts as unknown, because a killed daemon leaves the file behind.
-    let mut written = None;
+    let mut written: Option<Option<u64>> = None;
     loop {
-        signal.record_readiness(
-            route_withdrawal_reason(&health::collect(&node, None).conditions),
-            Instant::now(),
-        );
-        let desired = signal.is_ready.then(|| time_since_system_boot().as_secs());
+        let uptime_s: u64 = time_since_system_boot().as_secs();
+        let is_withdrawn: bool =
+            written.flatten().is_none_or(|written_s| uptime_s >= written_s + FILE_LIFETIME_S);
+        // Directly after a stall, the conditions may still be those from before it.
+        let is_suspended: bool = is_withdrawn && node.core.workers.is_any_policy_stale().await;
+        let conditions: Vec<Condition> = health::collect(&node, None).conditions;
+        let reason: Option<String> = route_withdrawal_reason(&conditions)
+            .or_else(|| is_suspended.then(|| "the node stalled, and is confirming its policy".to_owned()));
+        // The debounce must not bring withdrawn routes back, unless only this node can forward.
+        if is_suspended || is_withdrawn && reason.is_some() && !conditions.contains(&Condition::Alone) {
+            signal.is_ready = false;
+        }
+        signal.record_readiness(reason, Instant::now());
+        let desired = signal.is_ready.then_some(uptime_s);
         if written != Some(desired) {
             written = update_ready_file(&node, &config.file, desired).await.then_some(desired);
         }
