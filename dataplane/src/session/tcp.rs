@@ -19,7 +19,7 @@ mod reset;
 mod window;
 
 pub use fastpath::{apply_fastpath_phase, fastpath_phase, fastpath_window_scales, phase};
-pub use learn::UnverifiedSegments;
+pub use learn::{UnverifiedSegments, doubles_byte_count, is_explained_by_peer_bytes};
 pub use observe::{ConnectionTracker, TrackingResult};
 pub use peer_state::{PeerTcpState, merge_peer_state};
 pub use reset::rst_seq_and_ack;

@@ -198,18 +198,21 @@ impl Replication {
         }
     }
 
-    /// Reports about once per second that this node forwards TCP segments that it cannot verify. The record
-    /// contains none of their numbers, but shows the connection's former node that its window may be out of date.
+    /// Reports that this node forwards TCP segments that it cannot verify: about once per second, and when their
+    /// byte count doubles. The record contains none of their numbers, but its counters show the connection's former
+    /// node how far the window may have moved.
     #[cold]
     pub(in crate::engine) fn log_unverified_tcp_segment(
         &mut self,
         sessions: &Sessions,
         counters: &mut ReplicationCounters,
         slot: SlotId,
+        doubles_byte_count: bool,
         now: Now,
     ) {
         let Some(r) = self.active.as_mut().filter(|_| sessions.is_shared_with_peer(slot)) else { return };
         if r.session_meta.get_mut(slot).tcp_resume_throttle.try_acquire_for_unverified(now.wrapping_ms_u32())
+            || doubles_byte_count
         {
             self.log_session(sessions, counters, slot, now);
         }

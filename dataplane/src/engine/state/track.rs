@@ -132,7 +132,13 @@ impl Tracker<'_> {
         let restarts_timer = match observation {
             TrackingResult::NewConnection => return TrackResult::NewConnection,
             TrackingResult::OutOfWindow | TrackingResult::RstOutOfWindow
-                if self.replication.may_have_advanced_through_peer(self.sessions, slot, now) =>
+                if self.replication.may_have_advanced_through_peer(self.sessions, slot, now)
+                    && tcp::is_explained_by_peer_bytes(
+                        &self.sessions.cold_lines(slot).tracking_by_direction,
+                        direction,
+                        segment,
+                        self.replication.peer_packets_and_bytes(slot).1,
+                    ) =>
             {
                 return self.track_returning_tcp(slot, direction, segment, fragmented, now);
             }
@@ -206,6 +212,10 @@ impl Tracker<'_> {
                 self.sessions,
                 &mut self.counters.replication,
                 slot,
+                tcp::doubles_byte_count(
+                    self.sessions.cold_lines(slot).bytes_by_direction[direction],
+                    segment,
+                ),
                 now,
             );
         }

@@ -197,6 +197,32 @@ pub(super) fn are_seq_and_ack_plausible(
             || (own_has_acked && ack_is_near(own.ack_max)))
 }
 
+/// Returns true if the segment is no further from the known numbers than the bytes that peers reported forwarding in
+/// each direction can explain.
+pub fn is_explained_by_peer_bytes(
+    directions: &[DirectionState; 2],
+    direction: Direction,
+    tcp: &TcpHeaderFields,
+    peer_bytes: [u64; 2],
+) -> bool {
+    // A peer reports whenever its count doubles, and its latest report may be in flight.
+    let is_within_reach = |number: u32, sender: Direction| {
+        let lag: u32 = allowed_seq_lag(directions[sender.opposite()].window_max);
+        u64::from(seq_distance(number, directions[sender].seq_max).saturating_sub(lag))
+            <= peer_bytes[sender].saturating_mul(4)
+    };
+    is_within_reach(tcp.seq, direction)
+        && (tcp.flags & tcp_flags::ACK == 0 || is_within_reach(tcp.ack, direction.opposite()))
+}
+
+/// Returns true if the segment may take a direction's count of `bytes` past a power of two that is large enough to
+/// matter to `is_explained_by_peer_bytes`.
+pub fn doubles_byte_count(bytes: u64, tcp: &TcpHeaderFields) -> bool {
+    const HEADER_BYTES_MAX: u64 = 120;
+    let after: u64 = bytes + u64::from(tcp.sequence_space_len()) + HEADER_BYTES_MAX;
+    after > u64::from(u16::MAX) && after.leading_zeros() < bytes.leading_zeros()
+}
+
 /// Returns true if this segment, the first seen in its direction, shows that the opposite SYN was answered
 /// through another node.
 ///

@@ -135,31 +135,27 @@ fn connection_returns_from_nodes_that_verified_nothing() {
         }
         c.node(1).connect(4000, 80);
         c.wait_ms(10);
-        for offset in (1..=4).map(|round| round * 10_000_000) {
-            for _ in 0..away_ms / 10 {
-                let request = c
-                    .node(2)
-                    .verdict(OUT, tcp(true, 4000, 80, ACK, offset - 5_000_000, offset - 5_000_000, 0));
-                let reply = c
-                    .node(3)
-                    .verdict(IN, tcp(false, 4000, 80, ACK, offset - 5_000_000, offset - 5_000_000, 10));
-                assert!(all_forwarded([request, reply]));
-                c.wait_ms(10);
+        let mut seq: u32 = 5001;
+        let mut download = |c: &mut EngineCluster, ack_node: u16, data_node: u16| {
+            for step in 0..away_ms {
+                let data = c.node(data_node).verdict(IN, tcp(false, 4000, 80, ACK, seq, 1001, 1400));
+                seq += 1400;
+                let ack = c.node(ack_node).verdict(OUT, tcp(true, 4000, 80, ACK, 1001, seq, 0));
+                assert!(all_forwarded([data, ack]), "{away_ms} ms, step {step}, at {seq}");
+                c.wait_ms(if step % 10 == 9 { 10 } else { 0 });
             }
-            for step in 0..away_ms as u32 / 10 {
-                c.wait_ms(10);
-                assert!(
-                    all_forwarded(exchange_segments(&mut c, 1, offset + step * 10)),
-                    "{away_ms} {offset}"
-                );
-            }
+        };
+        download(&mut c, 1, 1);
+        for _ in 0..4 {
+            download(&mut c, 2, 3);
+            download(&mut c, 1, 1);
             assert_eq!(drop_reason(c.node(1).verdict(OUT, forged_segment())), DropReason::TcpOutOfWindow);
         }
     }
 }
 
 // Fails if unverified segments cause unlimited records, move any node's numbers, or suspend the window check of a
-// connection that continues on its node or pauses there later.
+// connection that stays on its node, even while it pauses.
 #[test]
 fn unverified_segments_are_reported_without_effect() {
     let mut c = EngineCluster::new(2);
@@ -170,7 +166,7 @@ fn unverified_segments_are_reported_without_effect() {
         if step < 300 {
             c.node(2).verdict(OUT, forged_segment());
         }
-        c.wait_ms(if step == 499 { 1_000 } else { 10 });
+        c.wait_ms(if step == 100 { 300 } else { 10 });
         assert_eq!(
             drop_reason(c.node(1).verdict(OUT, forged_segment())),
             DropReason::TcpOutOfWindow,
@@ -182,5 +178,21 @@ fn unverified_segments_are_reported_without_effect() {
     for lab in &c.nodes {
         let cold = lab.engine.shard_state.sessions.cold_lines(crate::table::SlotId(0));
         assert!(cold.tracking_by_direction[0].seq_max <= 1011);
+    }
+}
+
+// Fails if a peer's large byte count suspends the window check while the connection runs here, or long afterwards.
+#[test]
+fn peer_traffic_counts_only_during_local_silence() {
+    let mut c = EngineCluster::new(2);
+    c.node(1).connect(4000, 80);
+    c.replicate();
+    let forged = || tcp(true, 4000, 80, ACK, 500_000, 5001, 1400);
+    (0..1_000).for_each(|_| _ = c.node(2).verdict(OUT, forged()));
+    assert!(c.node(2).engine.shard_state.counters().replication.logged < 10);
+    for pause_ms in [100; 20].into_iter().chain([1_000]) {
+        assert!(all_forwarded(exchange_segments(&mut c, 1, 0)));
+        c.wait_ms(pause_ms);
+        assert_eq!(drop_reason(c.node(1).verdict(OUT, forged())), DropReason::TcpOutOfWindow);
     }
 }
