@@ -73,6 +73,7 @@ mod repl_forging;
 mod repl_links;
 mod repl_members;
 mod repl_park;
+mod repl_restart;
 mod repl_takeover;
 mod repl_timeouts;
 mod restore;

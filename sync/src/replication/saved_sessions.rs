@@ -1,7 +1,7 @@
-//! The file in which a standalone node keeps its sessions across a restart: a header, the frames of a replication
+//! The file in which a node keeps its sessions across a restart: a header, the frames of a replication
 //! stream, and a checksum of both.
 
-use super::batch_reader::{BatchReadError, BatchReader, BatchReaderConfig, PeerNameTable};
+use super::batch_reader::{BatchReadError, BatchReader, BatchReaderConfig, NameTable};
 use super::batch_writer::{BatchWriter, FULL_BATCH_BYTES};
 use super::frame::{FrameError, parse_header};
 use super::shard::ReceivedBatchItem;
@@ -82,7 +82,12 @@ impl SessionFileWriter {
 /// The contents of an intact file.
 pub struct SavedSessions {
     bytes: Vec<u8>,
-    downtime_ms: u64,
+    next_frame_offset: usize,
+    reader: BatchReader,
+    /// The number of sessions that `next_batch` has returned.
+    pub read_count: usize,
+    /// The time between saving and opening the file.
+    pub downtime_ms: u64,
     /// The incarnation that saved the sessions. Later ones must be higher, so that no session ID repeats.
     pub incarnation: u32,
 }
@@ -99,19 +104,9 @@ impl SavedSessions {
         }
         let downtime_ms: u64 =
             now_unix_ms.checked_sub(header.saved_at_unix_ms.get()).ok_or(SavedSessionsError::ClockSetBack)?;
-        Ok(SavedSessions { bytes, downtime_ms, incarnation: header.incarnation.get() })
-    }
-
-    /// Calls `restore` for each session, with the downtime added to its age and idle time. Names that are not in
-    /// `names` get IDs that no policy uses.
-    pub fn for_each(
-        &self,
-        mut names: NameRegistry,
-        mut restore: impl FnMut(&SessionRecord),
-    ) -> Result<(), BatchReadError> {
         // With no uptime and an incarnation that never existed, every age is plausible.
         let nobody = NodeIncarnation { node: 0, incarnation: 0 };
-        let mut reader = BatchReader::new(BatchReaderConfig {
+        let reader = BatchReader::new(BatchReaderConfig {
             sender: nobody,
             local_incarnation: nobody,
             stream_index: 0,
@@ -120,22 +115,34 @@ impl SavedSessions {
             link_up_at: Now(0),
             max_records_per_s: u32::MAX,
         });
-        let mut names = PeerNameTable { names: &mut names, learned_name_count: &mut 0 };
-        let mut frames: &[u8] = &self.bytes[size_of::<Header>()..];
-        while let Some((header, rest)) = frames.split_first_chunk() {
-            let (body, rest) = rest.split_at_checked(parse_header(header)?.1).ok_or(FrameError::Truncated)?;
-            frames = rest;
-            for item in
-                reader.decode_batch(body, Now(0), &mut names, &|_| 0)?.items_by_shard.iter_mut().flatten()
-            {
-                let ReceivedBatchItem::Session(record) = item else { continue };
-                let idle_ms: u64 = u64::from(record.idle_ms) + self.downtime_ms;
-                record.idle_ms = idle_ms.min(u64::from(TIMEOUT_S_MAX + 1) * 1000) as u32;
-                record.age_ms += self.downtime_ms;
-                restore(record);
-            }
+        let (next_frame_offset, incarnation) = (size_of::<Header>(), header.incarnation.get());
+        Ok(SavedSessions { bytes, next_frame_offset, reader, read_count: 0, downtime_ms, incarnation })
+    }
+
+    /// Returns the next few hundred sessions, or `None` at the end. Their ages and idle times include the
+    /// downtime and the uptime `now`.
+    pub fn next_batch(
+        &mut self,
+        names: &mut dyn NameTable,
+        now: Now,
+    ) -> Result<Option<Vec<SessionRecord>>, BatchReadError> {
+        let Some((header, rest)) = self.bytes[self.next_frame_offset..].split_first_chunk() else {
+            return Ok(None);
+        };
+        let body: &[u8] = rest.get(..parse_header(header)?.1).ok_or(FrameError::Truncated)?;
+        self.next_frame_offset += header.len() + body.len();
+        let (elapsed_ms, mut records) = (self.downtime_ms + now.0, Vec::new());
+        for item in
+            self.reader.decode_batch(body, Now(0), names, &|_| 0)?.items_by_shard.into_iter().flatten()
+        {
+            let ReceivedBatchItem::Session(mut record) = item else { continue };
+            let idle_ms: u64 = u64::from(record.idle_ms) + elapsed_ms;
+            record.idle_ms = idle_ms.min(u64::from(TIMEOUT_S_MAX + 1) * 1000) as u32;
+            record.age_ms += elapsed_ms;
+            records.push(record);
         }
-        Ok(())
+        self.read_count += records.len();
+        Ok(Some(records))
     }
 }
 

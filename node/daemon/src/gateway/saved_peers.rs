@@ -1,4 +1,4 @@
-//! Keeps the WireGuard peers' endpoints across a standalone node's clean restart, so that the node can start the
+//! Keeps the WireGuard peers' endpoints across a clean restart of the only running node, so that it can start the
 //! handshakes, as after a failover. The file has the records of replication, which contain no session keys.
 
 use super::Gateway;

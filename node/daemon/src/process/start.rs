@@ -282,7 +282,11 @@ async fn run_daemon(
     let (member_cluster, active_policy) =
         open_cluster_or_load_policy(&mut config, &member_starter, &policy_store).await?;
     let incarnation = next_incarnation(&config, member_cluster.is_some()).await?;
-    let saved_sessions = saved_sessions::take(&config).filter(|_| active_policy.is_some());
+    // A standalone node restores its sessions before the workers start. A member must first hear from its peers.
+    let (saved_sessions, member_sessions) = match member_cluster.is_some() && config.role == Role::Node {
+        true => (None, saved_sessions::read(&config)),
+        false => (saved_sessions::take(&config).filter(|_| active_policy.is_some()), None),
+    };
     let incarnation: u32 =
         saved_sessions.as_ref().map_or(incarnation, |it| incarnation.max(it.incarnation.saturating_add(1)));
     let faults = FaultInjector::new(config.allowed_drill_actions.clone(), impairments);
@@ -299,6 +303,9 @@ async fn run_daemon(
     };
     let (node, xdp) = assemble_node(params, &mut tasks)?;
     node.core.membership.set_cluster(member_cluster);
+    if let Some(saved) = member_sessions {
+        saved_sessions::spawn_member_restore(node.core.clone(), node.replication.clone(), saved, &mut tasks);
+    }
     let request_handler = control::member_routes::member_request_handler(&node);
     tasks.spawn(
         run_policy_activation(
@@ -340,12 +347,14 @@ async fn run_daemon(
     node.core.journal.record(JournalEvent::Stopping { cause: stop_reason.to_owned() });
     stop.send_replace(true);
     while servers.join_next().await.is_some() {}
+    // A file that has not been restored yet stays for the next start.
+    let may_save: bool = stop_reason != TASK_EXITED_REASON && !node.replication.cancel_restore().await;
     node.redundancy.hand_over_groups().await;
     if let Some(cluster) = node.core.membership.cluster() {
         replication::release_nat_ports_at_shutdown(&cluster).await;
     }
     // Announce the departure before forwarding stops, so that peers need not wait for a heartbeat timeout.
-    node.replication.flush_and_stop().await;
+    let is_last_node: bool = node.replication.flush_and_stop().await;
     // Transfer Raft leadership while this node still forwards.
     if let Some(cluster) = node.core.membership.cluster()
         && tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, cluster.shutdown()).await.is_err()
@@ -353,7 +362,7 @@ async fn run_daemon(
         tracing::warn!("timed out closing the cluster connections; the daemon is stopping anyway");
     }
     tasks.shutdown().await;
-    if node.core.membership.cluster().is_none() && stop_reason != TASK_EXITED_REASON {
+    if may_save && (is_last_node || node.core.membership.cluster().is_none()) {
         saved_sessions::save(&node.core, incarnation).await;
         crate::gateway::saved_peers::save(&node.gateway, &node.core.config.cluster.state_directory);
     }

@@ -219,6 +219,11 @@ impl GroupManager {
         });
     }
 
+    pub(crate) fn release_groups(&self) {
+        self.election.status().for_each(|group| self.redundancy.active_groups.deactivate(group.group));
+        self.redundancy.publish_election(ElectionSnapshot::default());
+    }
+
     pub(crate) fn handle_operator_request(
         &mut self,
         request: OperatorRequest,
@@ -278,7 +283,6 @@ pub(super) fn probe_observations(
 /// Releases all groups when the node leaves the cluster or the daemon stops.
 impl Drop for GroupManager {
     fn drop(&mut self) {
-        self.election.status().for_each(|group| self.redundancy.active_groups.deactivate(group.group));
-        self.redundancy.publish_election(ElectionSnapshot::default());
+        self.release_groups();
     }
 }

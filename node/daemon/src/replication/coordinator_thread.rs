@@ -1,14 +1,15 @@
 //! Runs the replication coordinator on the heartbeat thread: feeds it messages and executes its commands. The
 //! coordinator decides which peers are alive and when a resync is needed.
 
-use super::{NodeReplicationState, lock};
+use super::{NodeReplicationState, RestorePhase, lock};
 use crate::redundancy::GroupManager;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::OperatorRequest;
 use tidegate_sync::replication::coordinator::{
-    CoordinatorCommand, CoordinatorEvent, ReplicationCoordinator, ResyncRequestReason,
+    CoordinatorCommand, CoordinatorEvent, Departure, ReplicationCoordinator, ResyncRequestReason,
 };
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 use tidegate_sync::replication::heartbeat::Heartbeat;
@@ -64,6 +65,8 @@ pub(super) struct CoordinatorThread {
     /// destination node.
     unsent_receiver_feedback: Vec<(u16, ReceiverFeedback)>,
     status_published_at: Option<Now>,
+    /// Takes the place of the coordinator once this node has announced its shutdown.
+    departure: Option<Departure>,
 }
 
 impl CoordinatorThread {
@@ -86,6 +89,7 @@ impl CoordinatorThread {
             worker_progress,
             unsent_receiver_feedback: Vec::new(),
             status_published_at: None,
+            departure: None,
         };
         thread.execute_commands_and_publish_status(now);
         thread
@@ -255,12 +259,16 @@ fn log_event(event: CoordinatorEvent) {
 
 impl HeartbeatHandler for CoordinatorThread {
     fn on_heartbeat(&mut self, heartbeat: &Heartbeat, now: Now) {
+        if let Some(departure) = &mut self.departure {
+            return departure.on_heartbeat(heartbeat);
+        }
         self.group_manager.on_heartbeat(heartbeat);
         self.coordinator.on_heartbeat(heartbeat, now);
         self.execute_commands_and_publish_status(now);
     }
 
     fn tick(&mut self, now: Now) {
+        self.coordinator.set_restore_pending(*self.replication.restore_phase.borrow() != RestorePhase::Done);
         loop {
             let next = lock(&self.replication.coordinator_receiver).try_recv();
             match next {
@@ -285,6 +293,16 @@ impl HeartbeatHandler for CoordinatorThread {
             .coordinator
             .failure_detector()
             .outgoing_forwarding_adverts(self.replication.redundancy.forwarding_advert(now));
+    }
+
+    fn poll_departure(&mut self, now: Now) -> bool {
+        let departure: &Departure = self.departure.get_or_insert_with(|| {
+            self.group_manager.release_groups();
+            self.coordinator.departure(now)
+        });
+        let Some(is_last_node) = departure.is_last_node(now) else { return false };
+        self.replication.has_left_as_last_node.store(is_last_node, Ordering::Relaxed);
+        true
     }
 
     fn interval_ms(&self) -> u32 {

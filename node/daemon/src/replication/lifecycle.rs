@@ -271,8 +271,9 @@ impl NodeReplicationState {
         *lock(&self.peer_counters_by_node) = BTreeMap::new();
     }
 
-    /// Sends the final session updates to the peers, then announces this node's departure.
-    pub(crate) async fn flush_and_stop(&self) {
+    /// Sends the final session updates to the peers, then announces this node's departure. Returns true if this
+    /// node was replicating, and no peer stays running and in sync.
+    pub(crate) async fn flush_and_stop(&self) -> bool {
         let has_peers = self.cluster_view().is_some_and(|view| view.alive_nodes().len() > 1);
         if has_peers
             && tokio::time::timeout(
@@ -288,6 +289,7 @@ impl NodeReplicationState {
             );
         }
         self.stop_transport().await;
+        self.should_run_coordinator() && self.has_left_as_last_node.load(Ordering::Relaxed)
     }
 
     /// Replicates sessions with unreported packets, and waits for the peers' acknowledgements. With a filter, only

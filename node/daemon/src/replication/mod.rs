@@ -11,6 +11,7 @@
 //! | `peer_slots` | The peer index of each node |
 //! | `nat_ports` | The ports that this node may allocate for NAT |
 //! | `id_reclaim` | Frees name and timeout ids for the next policy |
+//! | `restore` | Restores the sessions that a member saved before a restart |
 //! | `report` | Status reporting |
 //! | `occupancy` | Session table occupancy of the peers |
 //!
@@ -28,6 +29,7 @@ mod nat_ports;
 mod occupancy;
 mod peer_slots;
 pub(crate) mod report;
+mod restore;
 mod session_sync;
 mod stream_progress;
 mod witness;
@@ -51,11 +53,12 @@ use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_sync::groups::OperatorRequest;
-use tidegate_sync::replication::coordinator::CoordinatorStatus;
+use tidegate_sync::replication::coordinator::{CoordinatorStatus, PeerUptimes};
 use tidegate_sync::replication::{RejectReason, ShardMessage};
 use tidegate_sync_net::replicate::ReplicationTransport;
 use tidegate_util::lock;
 use tidegate_workers::NodeWorkers;
+use tokio::sync::watch;
 
 /// Engine parameters that replication must share.
 #[derive(Clone, Copy, Debug)]
@@ -74,6 +77,18 @@ struct PeerCounters {
     /// Number of zone, rule and application names learned from the peer since unused IDs were last freed.
     learned_name_count: u32,
     rejected_by_reason: [u64; RejectReason::ALL.len()],
+}
+
+/// How far a member has come with the sessions that it saved before a restart.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RestorePhase {
+    /// The node waits for its policy and its peers.
+    Waiting,
+    Inserting,
+    /// The daemon is stopping, and leaves the file to its next start.
+    Cancelled,
+    /// The sessions were restored or discarded, or there were none.
+    Done,
 }
 
 /// A node's replication state. It exists from startup, and is idle while the node is not in a cluster.
@@ -104,6 +119,10 @@ pub(crate) struct NodeReplicationState {
     /// True once the cluster uses a format later than the first. Peers then flag the batches whose
     /// acknowledgement they are waiting for.
     do_peers_flag_urgent_batches: AtomicBool,
+    restore_phase: watch::Sender<RestorePhase>,
+    peer_uptimes: Mutex<PeerUptimes>,
+    /// True if no peer stayed running and in sync when the transport last stopped.
+    has_left_as_last_node: AtomicBool,
     /// On a witness, the roles in each redundancy group according to the nodes' heartbeats.
     witnessed_group_roles: Arc<Mutex<Vec<witness::GroupRoles>>>,
 }
@@ -137,6 +156,9 @@ impl NodeReplicationState {
             transport: Mutex::default(),
             should_run_coordinator: AtomicBool::new(false),
             do_peers_flag_urgent_batches: AtomicBool::new(false),
+            restore_phase: watch::Sender::new(RestorePhase::Done),
+            peer_uptimes: Mutex::default(),
+            has_left_as_last_node: AtomicBool::new(false),
             witnessed_group_roles: Arc::default(),
         })
     }

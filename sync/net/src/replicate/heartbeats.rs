@@ -124,6 +124,14 @@ impl HeartbeatThread {
         }
         if self.stop_flags.is_graceful_shutdown.load(Ordering::Acquire) {
             self.send_shutdown_heartbeats(&sockets);
+            while !self.handler.poll_departure(self.transport.now()) {
+                if Instant::now() >= due {
+                    self.send_to_peers(&sockets);
+                    due = Instant::now() + self.transmit_interval();
+                }
+                wait_readable(&mut poll_fds, due.saturating_duration_since(Instant::now()));
+                sockets.iter().for_each(|socket| self.drain_socket(socket));
+            }
         }
     }
 

@@ -127,6 +127,11 @@ pub trait HeartbeatHandler: Send + 'static {
     /// Returns the active policy's heartbeat interval, in milliseconds. [`HEARTBEATS_PER_INTERVAL`] evenly
     /// spaced heartbeats are sent per interval, so that losing some of them is harmless.
     fn interval_ms(&self) -> u32;
+    /// Called in place of `tick` once a graceful shutdown has been announced. The announcement is repeated, and
+    /// heartbeats are delivered, until this returns true.
+    fn poll_departure(&mut self, _now: Now) -> bool {
+        true
+    }
 }
 
 /// Number of heartbeats sent per interval. With 30% packet loss and a 100 ms interval, a single heartbeat per

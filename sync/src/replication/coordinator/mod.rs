@@ -20,6 +20,7 @@
 //! - after a partition, if its side had fewer in-sync nodes than the other side and its replication links
 //!   broke;
 //! - while its session table has no capacity for the sessions that live peers own;
+//! - until it has restored or discarded the sessions that it saved before a restart;
 //! - while any of its workers is not running.
 //!
 //! A broken replication link changes nothing by itself while heartbeats continue: no node is dead, and having
@@ -28,12 +29,14 @@
 mod command;
 mod links;
 mod policy_confirmation;
+mod restart;
 mod status;
 mod sync_state;
 #[cfg(test)]
 mod tests;
 
 pub use command::{CoordinatorCommand, CoordinatorEvent, ResyncRequestReason};
+pub use restart::{Departure, PeerUptimes, RestoreDecision};
 pub use status::{CoordinatorPeerStatus, CoordinatorStatus};
 pub use sync_state::{SessionSyncState, SyncWaitReason};
 
@@ -130,6 +133,7 @@ pub struct ReplicationCoordinator {
     /// Node numbers of all full members, including this node if it is one.
     member_nodes: BTreeSet<u16>,
     is_cluster_member: bool,
+    is_restore_pending: bool,
     sync_state: SessionSyncState,
     /// True if a peer has failed during the current wait to become in sync, before it had sent its sessions.
     has_lost_resync_sender: bool,
@@ -172,6 +176,7 @@ impl ReplicationCoordinator {
             witness_nodes: BTreeSet::new(),
             member_nodes: BTreeSet::new(),
             is_cluster_member: false,
+            is_restore_pending: false,
             sync_state: SessionSyncState::Waiting { since: now, reason: SyncWaitReason::Startup },
             all_workers_running: true,
             owned_sessions: 0,

@@ -18,6 +18,8 @@ pub struct CoordinatorStatus {
     pub peers_with_incoming_resync_pending: Vec<u16>,
     /// Whether the session table has no capacity for some sessions that live peers own.
     pub is_table_full: bool,
+    /// Whether unreachable members have had their time to appear.
+    pub is_member_wait_over: bool,
     /// Whether all local workers are running.
     pub all_workers_running: bool,
     /// Number of process or worker stalls longer than the failure detection time.
@@ -67,6 +69,7 @@ impl ReplicationCoordinator {
             sync_wait_reason,
             peers_with_incoming_resync_pending: self.peers_yet_to_resync(),
             is_table_full: self.is_full_for_live_peer(),
+            is_member_wait_over: self.is_member_wait_over(now),
             all_workers_running: self.all_workers_running,
             stall_count: self.stall_count,
             old_incarnation_heartbeats: self.failure_detector.old_incarnation_heartbeats_ignored(),

@@ -50,6 +50,14 @@ impl ReplicationCoordinator {
         (10 * u64::from(self.failure_detector.timers().detection_ms)).max(3_000)
     }
 
+    /// Returns true if this node is not, or no longer, waiting for unreachable members to appear.
+    pub(super) fn is_member_wait_over(&self, now: Now) -> bool {
+        let SessionSyncState::Waiting { since, .. } = self.sync_state else { return true };
+        self.is_cluster_member
+            && (self.member_state_by_peer.is_empty()
+                || now.ms_since(since) >= self.missing_member_timeout_ms())
+    }
+
     /// Takes this node out of sync after a stall of the process or a worker. Peers may have declared the node
     /// dead, and their messages may still be queued.
     pub(super) fn on_local_stall(&mut self, gap_ms: u64, now: Now) {
@@ -162,11 +170,9 @@ impl ReplicationCoordinator {
             (SyncWaitReason::Stalled, false) => {
                 self.member_state_by_peer.is_empty() || waited_ms >= 3 * self.failure_detection_ms()
             }
-            (_, false) => {
-                self.member_state_by_peer.is_empty() || waited_ms >= self.missing_member_timeout_ms()
-            }
+            (_, false) => self.is_member_wait_over(now),
         };
-        if ready {
+        if ready && !self.is_restore_pending {
             (self.sync_state, self.has_lost_resync_sender) = (SessionSyncState::InSync, false);
             self.queue_command(CoordinatorCommand::LogEvent(CoordinatorEvent::InSync));
             self.queue_command(CoordinatorCommand::ResumeAgeing);

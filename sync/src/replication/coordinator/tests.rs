@@ -1,6 +1,8 @@
 //! Tests for the replication coordinator: in isolation, and as a cluster on a network with loss, delay and
 //! partitions.
 
+mod restart;
+
 use super::*;
 use crate::replication::failure_detector::PeerHeartbeatState;
 use crate::replication::heartbeat::SeenPeer;

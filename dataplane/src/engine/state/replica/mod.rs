@@ -12,7 +12,7 @@
 //! | `retained_timeouts` | Timeouts that sessions retain from an earlier policy |
 //! | `supplements` | The data that follows the records of some sessions |
 //! | `ageing` | Expiry of replicated sessions, and the idle query that precedes it |
-//! | `restore` | The sessions that a standalone node keeps across a restart |
+//! | `restore` | The sessions that a node keeps across a restart |
 //! | `resync` | Table scans for resync, and the loss of a peer |
 
 mod admission;

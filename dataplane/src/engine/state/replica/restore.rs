@@ -1,9 +1,10 @@
-//! Exports and restores the sessions that a standalone node keeps across a restart.
+//! Exports and restores the sessions that a node keeps across a restart.
 
 use crate::addr::Tuple;
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::{ShardState, shard_for_flow_hash};
+use crate::full_cone::TransportEndpoint;
 use crate::route::TUNNEL_PORT;
 use crate::session::State;
 use crate::session::record::local_flag;
@@ -15,10 +16,11 @@ use tidegate_rules::Action;
 const ADDRESS_WAIT_MS: u64 = 60_000;
 
 impl ShardState {
-    /// Returns true if a restored session may need an interface address that DHCP has yet to assign.
+    /// Returns true if a session from before the start may need an interface address that DHCP has yet to assign.
     pub(in crate::engine) fn awaits_interface_address(&self, slot: SlotId) -> bool {
         let zones = self.sessions.hot(slot).ingress_zones.map(Some);
-        self.sessions.cold_lines(slot).has_local_flag(local_flag::RESTORED)
+        let cold = self.sessions.cold_lines(slot);
+        (cold.has_local_flag(local_flag::RESTORED) || cold.age_ms(self.clock) > self.clock.0)
             && self.clock.0 < ADDRESS_WAIT_MS
             && self.nat.nat_rules().is_some_and(|nat| nat.uses_interface_addresses())
             && self.routes.ports().any(|port| {
@@ -59,12 +61,15 @@ impl ShardState {
     }
 
     /// Inserts an exported session, unless the table is full, or the session is denied or expired under the active
-    /// policy. Returns true if it was inserted. Its next packet checks the NAT mapping, which needs the routes.
+    /// policy, has been deleted, or conflicts with another. Returns true if it was inserted and logged for any peers.
+    /// Its next packet checks the NAT mapping, which needs the routes.
     pub fn restore_session(&mut self, record: &SessionRecord, now: Now) -> bool {
         self.clock = now;
         let (key, is_key_forward) = record.origin.tuple.key_and_forward_flag();
         let hash: u64 = self.sessions.hash(&key);
-        if record.origin.nat_endpoints.is_some() && self.nat.nat_rules().is_none()
+        if !self.is_nat_mapping_available(record)
+            || self.replication.stored_deletion(record.origin.id, now).is_some()
+            || self.replication.has_ended_without_tombstone(record.origin.id)
             || self.sessions.find(&key, hash).is_some()
         {
             return false;
@@ -73,7 +78,7 @@ impl ShardState {
         let last_seen_ms: u32 = self.replica_applier().init_slot_from_record(slot, record, is_key_forward);
         self.replica_applier().merge_directions_and_replicate(slot, &record.direction_states, [true; 2]);
         let cold = self.sessions.cold_mut(slot);
-        cold.set_local_flag(local_flag::RESTORED, true);
+        cold.set_local_flag(local_flag::RESTORED, !self.replication.is_enabled());
         cold.created_ms = now.0.wrapping_sub(record.age_ms);
         (cold.packets_by_direction, cold.bytes_by_direction) =
             (record.forwarded_packets, record.forwarded_bytes);
@@ -82,12 +87,37 @@ impl ShardState {
         self.settings().apply_policy_to_replica(slot, false);
         let decision =
             self.policy.as_ref().map(|policy| self.evaluator().policy_input(slot).evaluate(policy));
-        match decision
-            .filter(|it| it.action == Action::Permit && !self.sessions.is_past_timeout(slot, self.clock))
-        {
-            Some(decision) => self.record_policy_decision(slot, &decision),
-            None => self.ending().remove_local(slot),
-        }
-        self.sessions.hot(slot).in_use()
+        // Only its owner lists, clears and revokes a session, so the owner must be able to have it.
+        let is_usable: bool = !self.sessions.is_past_timeout(slot, now)
+            && (!self.sessions.is_local_only(slot) || self.is_oldest_live_node());
+        let Some(decision) = decision.filter(|it| it.action == Action::Permit && is_usable) else {
+            self.ending().remove_local(slot);
+            return false;
+        };
+        self.record_policy_decision(slot, &decision);
+        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, now);
+        true
+    }
+
+    /// Returns true if this node started before all live peers, and so owns the restored sessions once it is in sync.
+    fn is_oldest_live_node(&self) -> bool {
+        self.cluster_view.as_ref().is_none_or(|view| {
+            view.alive_nodes()
+                .iter()
+                .all(|it| *it == view.local_node || it.incarnation > view.local_node.incarnation)
+        })
+    }
+
+    /// Returns false if the session is translated, and either the policy has no NAT, or another session or another
+    /// host's full-cone mapping has its port.
+    fn is_nat_mapping_available(&self, record: &SessionRecord) -> bool {
+        let flow: &Tuple = &record.origin.tuple;
+        let Some(nat_tuple) = record.origin.nat_endpoints.map(|it| it.tuple(flow.protocol)) else {
+            return true;
+        };
+        self.nat.nat_rules().is_some()
+            && self.nat.find_by_nat_tuple(&self.sessions, &nat_tuple).is_none()
+            && (!self.nat.has_full_cone_mapping(&nat_tuple)
+                || self.nat.full_cone_mapping(flow) == TransportEndpoint::source(&nat_tuple))
     }
 }

@@ -12,6 +12,7 @@ mod nat_port_share;
 mod network;
 mod prediction;
 mod readmission;
+mod restored_in_cluster;
 mod reverse_path;
 mod several_nodes;
 mod syn_challenge;

@@ -8,12 +8,15 @@ use super::query::SessionFilterNames;
 use crate::control::http::error::{ApiError, ApiResult};
 use crate::node::Node;
 use std::sync::Arc;
+use std::time::Duration;
 use tidegate_api::{ClearReply, ClearRequest, NodeClearCount, SessionDetails, SessionQuery};
 use tidegate_dataplane::engine::{ChildSessionFilter, Engine, SessionFilter};
 
 /// Number of session slots that a worker scans and clears per command. The engine's event queue has enough
 /// capacity for the events of one such slice.
 const SLOTS_PER_CLEAR_COMMAND: u32 = 1_024;
+/// Maximum wait for a starting node's saved sessions. It is shorter than the timeout of a member's request.
+const RESTORE_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Clears sessions on this node on behalf of another member.
 pub(in crate::control) async fn clear_on_member_request(
@@ -48,6 +51,15 @@ fn alg_child_filter(query: &SessionQuery) -> ChildSessionFilter {
 
 async fn clear_matching(node: &Node, request: &ClearRequest, filter: SessionFilter) -> ClearReply {
     let filter = SessionFilter { child_session_filter: alg_child_filter(&request.query), ..filter };
+    // Sessions that are still to be restored would escape the command.
+    if tokio::time::timeout(RESTORE_WAIT_TIMEOUT, node.replication.wait_for_restore()).await.is_err() {
+        let unanswered_workers: Vec<u16> = (0..node.core.workers.worker_count()).collect();
+        return ClearReply {
+            nodes: local_clear_counts(node, 0),
+            unanswered_workers,
+            ..ClearReply::default()
+        };
+    }
     if request.preview {
         return preview_clear(node, filter, request.operator_ssh_connection.as_ref()).await;
     }

@@ -1,4 +1,4 @@
-//! Tests for the file of a standalone node's sessions.
+//! Tests for the file of saved sessions.
 
 use super::*;
 use crate::replication::saved_sessions::{SavedSessions, SavedSessionsError, SessionFileWriter};
@@ -12,8 +12,12 @@ fn file_with(count: usize) -> (Vec<u8>, SessionRecord, NameRegistry) {
 
 #[test]
 fn downtime_counts_as_idle_time() {
-    let ((bytes, session, names), mut restored) = (file_with(3_000), Vec::new());
-    SavedSessions::open(bytes, 6_000).unwrap().for_each(names, |record| restored.push(*record)).unwrap();
+    let ((bytes, session, mut names), mut restored) = (file_with(3_000), Vec::new());
+    let mut saved = SavedSessions::open(bytes, 4_000).unwrap();
+    let mut names = PeerNameTable { names: &mut names, learned_name_count: &mut 0 };
+    while let Some(batch) = saved.next_batch(&mut names, Now(2_000)).unwrap() {
+        restored.extend(batch);
+    }
     assert_eq!(
         restored,
         vec![

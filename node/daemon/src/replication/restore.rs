@@ -1,0 +1,126 @@
+//! Restores a member's saved sessions into its running workers.
+
+use super::membership::participates_in_replication;
+use super::{NodeReplicationState, RestorePhase, lock};
+use crate::core::NodeCore;
+use crate::policy::PeerNameLearner;
+use std::sync::Arc;
+use std::time::Duration;
+use tidegate_dataplane::engine::Engine;
+use tidegate_dataplane::session::replica::SessionRecord;
+use tidegate_sync::replication::coordinator::RestoreDecision;
+use tidegate_sync::replication::saved_sessions::SavedSessions;
+use tidegate_workers::WORKER_CALL_TIMEOUT;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl NodeReplicationState {
+    /// Keeps the node out of sync until `finish_restore`. Call this before replication starts.
+    pub(crate) fn expect_restore(&self) {
+        self.restore_phase.send_replace(RestorePhase::Waiting);
+    }
+
+    /// Waits until the sessions can be restored, or returns the reason to discard them.
+    pub(crate) async fn wait_until_restorable(
+        &self,
+        core: &NodeCore,
+        downtime_ms: u64,
+    ) -> Result<(), String> {
+        loop {
+            let cluster = core
+                .membership
+                .cluster()
+                .filter(|it| participates_in_replication(&it.subscribe_membership_state().borrow()))
+                .ok_or("this node is no longer a cluster member")?;
+            let enforcement = core.membership.policy_enforcement();
+            if enforcement.activation_error.is_some() || cluster.subscribe_policy().borrow().is_none() {
+                return Err("this node has no policy that it can enforce".to_owned());
+            }
+            let status = self.coordinator_status.load_full();
+            let decision = status.and_then(|it| lock(&self.peer_uptimes).restore_decision(&it, downtime_ms));
+            if let Some(RestoreDecision::Discard { node }) = decision {
+                return Err(format!("node {node} has been running in the meantime"));
+            }
+            if decision.is_some()
+                && enforcement.enforced_revision.is_some()
+                && self.are_groups_loaded()
+                && core.update_delivery.wait_for_address_list_acks(WORKER_CALL_TIMEOUT).await
+            {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns true once the workers know the virtual addresses. Before that, a packet would end a session that
+    /// is translated to one of them.
+    fn are_groups_loaded(&self) -> bool {
+        self.policy.active_policy().is_some_and(|it| it.policy.groups().is_empty())
+            || !self.redundancy.group_health().is_empty()
+    }
+
+    /// Returns false if the daemon has begun to stop. Otherwise, a stop now waits for `finish_restore`.
+    pub(crate) fn begin_restore(&self) -> bool {
+        self.end_restore_wait(RestorePhase::Inserting)
+    }
+
+    pub(crate) fn finish_restore(&self) {
+        self.restore_phase.send_replace(RestorePhase::Done);
+    }
+
+    /// Cancels a restore that has not begun, and returns true. Waits for one that has.
+    pub(crate) async fn cancel_restore(&self) -> bool {
+        let is_cancelled: bool = self.end_restore_wait(RestorePhase::Cancelled);
+        if !is_cancelled {
+            self.wait_for_restore().await;
+        }
+        is_cancelled
+    }
+
+    /// Waits until no saved session can enter the table any more.
+    pub(crate) async fn wait_for_restore(&self) {
+        drop(self.restore_phase.subscribe().wait_for(|phase| *phase == RestorePhase::Done).await);
+    }
+
+    fn end_restore_wait(&self, next: RestorePhase) -> bool {
+        self.restore_phase.send_if_modified(|phase| {
+            let is_waiting: bool = *phase == RestorePhase::Waiting;
+            if is_waiting {
+                *phase = next;
+            }
+            is_waiting
+        })
+    }
+
+    /// Inserts the sessions one batch at a time, so that the workers keep forwarding. Counts them in `restored`.
+    pub(crate) async fn insert_saved_sessions(
+        &self,
+        saved: &mut SavedSessions,
+        restored: &mut usize,
+    ) -> Result<(), String> {
+        let mut learned_name_count: u32 = 0;
+        loop {
+            let _name_ids_guard = self.incoming_batch_pause_lock.read().await;
+            let (batch, name_count) = {
+                let mut names = PeerNameLearner::new(&self.policy, learned_name_count);
+                (saved.next_batch(&mut names, self.now()), names.publish_and_count_learned_names())
+            };
+            if std::mem::replace(&mut learned_name_count, name_count) != name_count {
+                self.send_name_table_to_shards();
+            }
+            let Some(batch) = batch.map_err(|error| error.to_string())? else { return Ok(()) };
+            let mut parts: Vec<Vec<SessionRecord>> = vec![Vec::new(); self.workers.worker_count().into()];
+            for record in batch {
+                parts[usize::from(self.shard_of(&record.origin.tuple))].push(record);
+            }
+            let calls = (0..).zip(parts.into_iter().map(Arc::new)).map(|(worker, part)| {
+                self.workers.run_on_worker(worker, move |engine: &mut Engine, now| {
+                    part.iter().filter(|record| engine.shard_state.restore_session(record, now)).count()
+                })
+            });
+            for count in futures::future::join_all(calls).await {
+                *restored += count.map_err(|error| error.to_string())?;
+            }
+        }
+    }
+}
