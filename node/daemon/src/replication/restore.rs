@@ -13,6 +13,8 @@ use tidegate_sync::replication::saved_sessions::SavedSessions;
 use tidegate_workers::WORKER_CALL_TIMEOUT;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Sessions that a worker inserts per call. With fewer, the waits for a busy CPU would dominate the restore.
+const SESSIONS_PER_STEP: usize = 4_096;
 
 impl NodeReplicationState {
     /// Keeps the node out of sync until `finish_restore`. Call this before replication starts.
@@ -92,7 +94,7 @@ impl NodeReplicationState {
         })
     }
 
-    /// Inserts the sessions one batch at a time, so that the workers keep forwarding. Counts them in `restored`.
+    /// Inserts the sessions in steps, so that the workers keep forwarding. Counts them in `restored`.
     pub(crate) async fn insert_saved_sessions(
         &self,
         saved: &mut SavedSessions,
@@ -101,17 +103,9 @@ impl NodeReplicationState {
         let mut learned_name_count: u32 = 0;
         loop {
             let _name_ids_guard = self.incoming_batch_pause_lock.read().await;
-            let (batch, name_count) = {
-                let mut names = PeerNameLearner::new(&self.policy, learned_name_count);
-                (saved.next_batch(&mut names, self.now()), names.publish_and_count_learned_names())
-            };
-            if std::mem::replace(&mut learned_name_count, name_count) != name_count {
-                self.send_name_table_to_shards();
-            }
-            let Some(batch) = batch.map_err(|error| error.to_string())? else { return Ok(()) };
-            let mut parts: Vec<Vec<SessionRecord>> = vec![Vec::new(); self.workers.worker_count().into()];
-            for record in batch {
-                parts[usize::from(self.shard_of(&record.origin.tuple))].push(record);
+            let parts: Vec<Vec<SessionRecord>> = self.read_step(saved, &mut learned_name_count)?;
+            if parts.iter().all(Vec::is_empty) {
+                return Ok(());
             }
             let calls = (0..).zip(parts.into_iter().map(Arc::new)).map(|(worker, part)| {
                 self.workers.run_on_worker(worker, move |engine: &mut Engine, now| {
@@ -122,5 +116,28 @@ impl NodeReplicationState {
                 *restored += count.map_err(|error| error.to_string())?;
             }
         }
+    }
+
+    /// Returns the next sessions for each worker, and none at the end of the file.
+    fn read_step(
+        &self,
+        saved: &mut SavedSessions,
+        learned_name_count: &mut u32,
+    ) -> Result<Vec<Vec<SessionRecord>>, String> {
+        let mut parts: Vec<Vec<SessionRecord>> = vec![Vec::new(); self.workers.worker_count().into()];
+        let mut names = PeerNameLearner::new(&self.policy, *learned_name_count);
+        while parts.iter().all(|part| part.len() < SESSIONS_PER_STEP)
+            && let Some(batch) =
+                saved.next_batch(&mut names, self.now()).map_err(|error| error.to_string())?
+        {
+            for record in batch {
+                parts[usize::from(self.shard_of(&record.origin.tuple))].push(record);
+            }
+        }
+        let name_count: u32 = names.publish_and_count_learned_names();
+        if std::mem::replace(learned_name_count, name_count) != name_count {
+            self.send_name_table_to_shards();
+        }
+        Ok(parts)
     }
 }
