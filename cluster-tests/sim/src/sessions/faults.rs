@@ -44,7 +44,7 @@ impl SessionWorld {
     }
 
     /// Crashes a node, which loses all its state, and schedules its restart.
-    fn crash(&mut self, node_index: usize) {
+    pub(super) fn crash(&mut self, node_index: usize) {
         let sessions = self.node_sessions(node_index);
         let Some(node) = self.machines[node_index].node.take() else { return };
         self.machines[node_index].incarnation += 1;
@@ -93,12 +93,18 @@ impl SessionWorld {
 
     /// Pauses a node for a random time. The node keeps its state.
     fn pause_node(&mut self, node_index: usize) {
+        if self.unpaused_node(node_index).is_some() {
+            let duration_us = self.rng.range(20_000, 4_000_000);
+            self.pause_node_for(node_index, duration_us);
+        }
+    }
+
+    pub(super) fn pause_node_for(&mut self, node_index: usize, duration_us: u64) {
         let now = self.time.now;
         let Some(node) = self.unpaused_node(node_index) else { return };
         node.paused_at = Some(now);
         node.next_poll_at = u64::MAX;
         self.counts.pauses += 1;
-        let duration_us = self.rng.range(20_000, 4_000_000);
         self.log(None, || format!("node {} stands still for {} ms", node_index + 1, duration_us / 1_000));
         self.time.schedule(now + duration_us, SessionSimEvent::ResumeNode(node_index));
     }

@@ -128,14 +128,14 @@ impl SessionWorld {
     }
 
     /// Cuts the links between a node and `others` until `repair_all`.
-    fn cut_off(&mut self, node: usize, others: std::ops::Range<usize>) {
+    pub(super) fn cut_off(&mut self, node: usize, others: std::ops::Range<usize>) {
         self.cut_paths(
             others.filter(|other| *other != node).flat_map(|other| [(node, other), (other, node)]).collect(),
         );
         self.latest_fault_id += 1;
     }
 
-    fn run_for_ms(&mut self, ms: u64) -> Result<(), SessionViolation> {
+    pub(super) fn run_for_ms(&mut self, ms: u64) -> Result<(), SessionViolation> {
         self.run_until(self.time.now + ms * 1_000)
     }
 }

@@ -4,6 +4,7 @@
 //! are production code. Their environment is simulated: time, hosts whose traffic a changing routing sends
 //! through the nodes, the sync network, crashes, pauses, route withdrawals and operator actions.
 
+mod catch_up;
 mod check;
 mod counts;
 mod faults;
@@ -33,8 +34,9 @@ pub use counts::Counts;
 
 use super::net::Impairments;
 use super::{FailedSeed, SeedRun, catch_panic};
+use catch_up::Absence;
 use oracle::SessionViolation;
-use world::{SessionSimEvent, SessionWorld};
+use world::{SessionSimEvent, SessionWorld, SimMachine};
 
 /// The virtual time within which the nodes must converge after all faults are repaired, in microseconds.
 const RECOVERY_TIMEOUT_US: u64 = 30_000_000;
@@ -43,6 +45,8 @@ const CALM_PHASE_US: u64 = 5_000_000;
 /// How long the hosts stop sending before the tables are compared, in microseconds. Less than a fifth of the
 /// shortest timeout.
 const TRAFFIC_PAUSE_US: u64 = 300_000;
+/// One in this many seeds simulates a long resync instead of random faults.
+const SEEDS_PER_CATCH_UP: u64 = 37;
 
 /// Runs the simulation for one seed.
 ///
@@ -56,7 +60,11 @@ pub fn run(seed: u64) -> Result<SeedRun<Counts>, FailedSeed> {
 /// and those of the flow that failed.
 pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
     let mut world = SessionWorld::new(seed, log_events);
-    let violation = catch_panic(|| world.simulate()).err();
+    let violation = catch_panic(|| match seed % SEEDS_PER_CATCH_UP {
+        0 => world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
+        _ => world.simulate(),
+    })
+    .err();
     let failed_flow = violation.as_ref().and_then(|f| f.flow);
     let event_log = world.event_log.take().unwrap_or_default();
     let is_relevant = |flow: Option<usize>| flow.is_none() || flow == failed_flow;
@@ -112,6 +120,8 @@ impl SessionWorld {
 
     /// Starts the nodes one by one under traffic, and waits until they converge.
     fn form_cluster(&mut self) -> Result<(), SessionViolation> {
+        let new_machine = |n: usize| SimMachine { node_id: n as u16 + 1, incarnation: 0, node: None };
+        self.machines = (0..self.plan.nodes).map(new_machine).collect();
         self.is_starting_flows = true;
         self.start_node(0)?;
         self.time.schedule(self.time.now + 50_000, SessionSimEvent::StartFlow);

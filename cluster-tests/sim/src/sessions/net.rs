@@ -41,6 +41,10 @@ pub(super) struct SimNetwork {
     pub(super) paths: SimPaths<usize>,
     pub(super) links: BTreeMap<u64, SimLink>,
     next_link_id: u64,
+    /// The rate at which each node can receive stream data. `None` is unlimited.
+    pub(super) bytes_per_s: Option<u64>,
+    /// Per node: the time at which it will have received all stream data that was sent so far.
+    busy_until: BTreeMap<usize, u64>,
 }
 
 /// A stream message in flight. `arrives_at` is the arrival time, and `from` is the sending endpoint of the link (0 or
@@ -57,7 +61,13 @@ pub(super) struct StreamArrival {
 
 impl SimNetwork {
     pub(super) fn new() -> Self {
-        SimNetwork { paths: SimPaths::new(), links: BTreeMap::new(), next_link_id: 1 }
+        SimNetwork {
+            paths: SimPaths::new(),
+            links: BTreeMap::new(),
+            next_link_id: 1,
+            bytes_per_s: None,
+            busy_until: BTreeMap::new(),
+        }
     }
 
     /// Simulates sending a datagram. Returns, for each copy that arrives, the delay in microseconds and
@@ -127,7 +137,10 @@ impl SimNetwork {
             sim_stream.blocked.insert(sequence, bytes);
             return None;
         }
-        Some(StreamArrival { arrives_at: now + delay, link, from, stream, sequence, bytes })
+        let busy_until = self.busy_until.entry(endpoints[1 - from]).or_default();
+        *busy_until =
+            now.max(*busy_until) + self.bytes_per_s.map_or(0, |rate| bytes.len() as u64 * 1_000_000 / rate);
+        Some(StreamArrival { arrives_at: *busy_until + delay, link, from, stream, sequence, bytes })
     }
 
     /// Handles an arrival and returns the messages that are now readable, in order. Holds the message if the

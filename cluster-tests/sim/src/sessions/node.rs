@@ -21,7 +21,9 @@ use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::format::Format;
-use tidegate_sync::replication::{ShardMessage, ShardReplicator, ShardReplicatorConfig};
+use tidegate_sync::replication::{
+    PeerReplicationStatus, ShardMessage, ShardReplicator, ShardReplicatorConfig,
+};
 
 /// The capacity of a worker's receive ring, in frames.
 const RX_RING_FRAMES: usize = 512;
@@ -301,13 +303,15 @@ impl SessionSimNode {
         self.workers.iter().zip(&self.shard_queues).flat_map(describe).collect()
     }
 
+    /// Returns the status of each peer on each worker.
+    pub(super) fn peer_statuses(&self) -> impl Iterator<Item = PeerReplicationStatus> {
+        let shards = self.workers.iter().zip(&self.shard_queues);
+        shards.flat_map(|(worker, queues)| queues.shard.status(&worker.engine.shard_state).peers)
+    }
+
     /// Returns the number of sessions that the background comparison has repaired.
     pub(super) fn repaired_sessions(&self) -> u64 {
-        let shards = self.workers.iter().zip(&self.shard_queues);
-        shards
-            .flat_map(|(worker, queues)| queues.shard.status(&worker.engine.shard_state).peers)
-            .map(|peer| peer.repaired_sessions)
-            .sum()
+        self.peer_statuses().map(|peer| peer.repaired_sessions).sum()
     }
 
     /// Returns true if any worker has queued frames, messages or outgoing batches.

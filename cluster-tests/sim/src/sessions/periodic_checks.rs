@@ -12,8 +12,6 @@ use tidegate_dataplane::engine::SessionSnapshot;
 use tidegate_dataplane::session::State;
 use tidegate_dataplane::session::record::SessionId;
 
-/// The interval between checks, in microseconds.
-const CHECK_INTERVAL_US: u64 = 200_000;
 /// Sessions that have been idle for longer than this are exempt from the ownership check.
 const ORPHAN_EXEMPT_IDLE_MS: u64 = 5_000;
 /// The maximum size of a replication batch, including its envelope.
@@ -22,7 +20,7 @@ const MAX_BATCH_BYTES: u64 = 70_000;
 impl SessionWorld {
     /// Checks the invariants that must hold at all times, and schedules the next check.
     pub(super) fn run_periodic_checks(&mut self) -> Result<(), SessionViolation> {
-        self.time.schedule(self.time.now + CHECK_INTERVAL_US, SessionSimEvent::CheckInvariants);
+        self.time.schedule(self.time.now + self.plan.check_interval_us, SessionSimEvent::CheckInvariants);
         let mut tables = BTreeMap::new();
         let repaired: u64 = self.repaired_sessions();
         let has_repaired: bool =
@@ -196,7 +194,7 @@ impl SessionWorld {
         let was_past_timeout = |s: &SessionSnapshot| {
             s.idle_timeout
                 .and_then(|class| class.timeout_ms)
-                .is_some_and(|ms| s.idle_ms > ms + CHECK_INTERVAL_US / 1_000)
+                .is_some_and(|ms| s.idle_ms > ms + self.plan.check_interval_us / 1_000)
         };
         let margin_ms =
             |id: SessionId| if sessions.iter().any(|s| s.id == id && was_past_timeout(s)) { 10 } else { 0 };

@@ -45,6 +45,8 @@ pub(super) struct SessionSimPlan {
     /// Selects the newest cluster format instead of format 0. Only then do flows have long timeouts.
     pub(super) has_repair: bool,
     pub(super) comparison_interval_ms: u64,
+    /// The interval between the checks that list all sessions.
+    pub(super) check_interval_us: u64,
     pub(super) long_fault: Option<LongFault>,
     /// Ends the run with a flood of finished flows.
     pub(super) has_pressure_phase: bool,
@@ -101,6 +103,7 @@ impl SessionSimPlan {
             uplinks: None,
             has_repair: true,
             comparison_interval_ms: 0,
+            check_interval_us: 200_000,
             long_fault: None,
             has_pressure_phase: false,
         };
@@ -126,6 +129,23 @@ impl SessionSimPlan {
             plan.tombstone_capacity = 256;
         }
         plan
+    }
+
+    /// Makes room for `capacity` sessions, and turns off NAT, which has few ports here.
+    pub(super) fn use_large_tables(&mut self, min_nodes: usize, capacity: u32) {
+        *self = SessionSimPlan {
+            nodes: self.nodes.max(min_nodes),
+            workers: self.workers.map(|workers| if workers == 1 { 1 } else { 4 }),
+            capacity: [capacity; 4],
+            log_entries: 2 * capacity,
+            tombstone_capacity: capacity / 4,
+            uses_nat: false,
+            has_virtual_nat_address: false,
+            uplinks: None,
+            has_repair: true,
+            check_interval_us: 10_000_000,
+            ..*self
+        };
     }
 
     pub(super) fn uplink_layout(&self) -> Option<UplinkLayout> {

@@ -103,11 +103,10 @@ impl SessionWorld {
     pub(super) fn new(seed: u64, log_events: bool) -> Self {
         let mut rng = Rng::new(mix(seed ^ 0x5e55_1045));
         let plan = SessionSimPlan::new(&mut rng);
-        let new_machine = |n: usize| SimMachine { node_id: n as u16 + 1, incarnation: 0, node: None };
         let mut world = SessionWorld {
             rng,
             time: Scheduler::new(),
-            machines: (0..plan.nodes).map(new_machine).collect(),
+            machines: Vec::new(),
             net: SimNetwork::new(),
             flows: Vec::new(),
             flows_by_tuple: BTreeMap::new(),
