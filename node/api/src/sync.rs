@@ -98,8 +98,20 @@ impl SyncStatus {
             };
             format!("not in sync: {reason}")
         } else {
-            format!("not in sync: waiting for sessions from {}", self.awaited_peers.join(", "))
+            let peers: Vec<String> =
+                self.awaited_peers.iter().map(|name| self.name_with_resync_progress(name)).collect();
+            format!("not in sync: waiting for sessions from {}", peers.join(", "))
         })
+    }
+
+    fn name_with_resync_progress(&self, name: &str) -> String {
+        let peer = self.peers.iter().find(|peer| peer.node == name);
+        match peer.and_then(|peer| peer.resync_received_sessions.zip(peer.owned_sessions)) {
+            Some((received, owned)) => {
+                format!("{name} (received {received} of about {})", owned.max(received))
+            }
+            None => name.to_owned(),
+        }
     }
 }
 
@@ -171,6 +183,13 @@ pub struct SyncPeer {
     /// True while a resync from the peer is being received.
     #[serde(rename = "resync_coming")]
     pub is_receiving_resync: bool,
+    /// Approximate number of sessions received in the current incoming resync; null if none is in progress.
+    #[serde(default)]
+    pub resync_received_sessions: Option<u64>,
+    /// Approximate number of sessions that the peer owns; null without its heartbeats. A resync sends those that
+    /// the policy replicates.
+    #[serde(default)]
+    pub owned_sessions: Option<u64>,
     /// Sessions that the background comparison with the peer has repaired, on either node.
     #[serde(default)]
     pub repaired_sessions: u64,

@@ -21,8 +21,8 @@ use tidegate_sync::replication::heartbeat::{
     AUTH_TAG_BYTES, Heartbeat, HeartbeatHeader, MAX_HEARTBEAT_PATHS, MAX_SENT_HEARTBEAT_BYTES, ReplayFilter,
 };
 use tidegate_sync::replication::{
-    BatchReader, BatchReaderConfig, PeerNameTable, ReceiverFeedback, ResyncReason, ShardChannel, ShardEvent,
-    ShardMessage, ShardReplicator,
+    BatchReader, BatchReaderConfig, PeerNameTable, ReceiverFeedback, ShardChannel, ShardEvent, ShardMessage,
+    ShardReplicator,
 };
 
 /// The stream number of the back channel, which carries acknowledgements.
@@ -314,7 +314,9 @@ impl PeerLinks {
                     .for_each(|p| p.inbox.push_back(ShardMessage::PeerTableFull { peer, link, is_full }));
                 self.coordinator.set_peer_has_capacity(node, !is_full);
             }
-            ReceiverFeedback::ResyncRequest { .. } => self.coordinator.on_resync_request(node, now),
+            ReceiverFeedback::ResyncRequest { reason } => {
+                self.coordinator.on_resync_request(node, reason, now)
+            }
         }
         Ok(())
     }
@@ -356,13 +358,22 @@ impl PeerLinks {
                     self.coordinator.on_resync_applied(shard as u16, node, link, number, now);
                 }
             }
-            ShardEvent::ResyncAcked { .. } => {}
-            ShardEvent::ResyncNeeded { peer, link, reason, needed_since } => {
+            ShardEvent::ResyncProgress { peer, link, sessions } => {
+                if let Some(node) = linked_node(self, peer, link) {
+                    self.coordinator.on_resync_progress(shard as u16, node, sessions, now);
+                }
+            }
+            ShardEvent::ResyncAcked { peer, link, number } => {
+                if let Some(node) = linked_node(self, peer, link) {
+                    self.coordinator.on_resync_acked(node, number);
+                }
+            }
+            ShardEvent::ResyncNeeded { peer, link, reason, last_resync_number } => {
                 let Some(node) = linked_node(self, peer, link) else { return };
                 self.log_lines.push(format!("worker {shard} wants a resync with node {node}: {reason:?}"));
                 match reason.requires_request_to_peer() {
                     true => self.send_feedback(node, ReceiverFeedback::ResyncRequest { reason }),
-                    false => self.coordinator.schedule_resync(node, needed_since, now),
+                    false => self.coordinator.schedule_resync(node, last_resync_number, now),
                 }
             }
             ShardEvent::TableFull { peer, link } => self.set_shard_capacity(shard, peer, link, false, now),
@@ -427,10 +438,7 @@ impl PeerLinks {
                 }
                 CoordinatorCommand::RequestResync { node, reason } => {
                     log_lines.push(format!("asks node {node} for all, {reason:?}"));
-                    self.send_feedback(
-                        node,
-                        ReceiverFeedback::ResyncRequest { reason: ResyncReason::Operator },
-                    );
+                    self.send_feedback(node, ReceiverFeedback::ResyncRequest { reason });
                 }
                 CoordinatorCommand::ResumeAgeing => {
                     self.ageing_resumed = true;

@@ -186,6 +186,8 @@ pub(super) struct PeerShardState {
     /// First mark-and-sweep generation of `incarnation`. A `PeerSessionReport` with a lower generation came from an
     /// earlier incarnation.
     pub first_resync_generation: u32,
+    /// Number of reports that gave a session a new mark-and-sweep generation.
+    pub marked_sessions: u64,
     /// The peer's most recently failed incarnation.
     last_failed_incarnation: Option<NodeIncarnation>,
     session_reports_by_slot: Option<ZeroedArray<PeerSessionReport>>,
@@ -370,8 +372,10 @@ impl SessionMetaTable {
                     (bytes[dir] as u32, (bytes[dir] >> 32) as u16);
             }
         }
-        report.resync_generation =
-            if is_first { generation } else { report.resync_generation.max(generation) };
+        if is_first || generation > report.resync_generation {
+            report.resync_generation = generation;
+            state.marked_sessions += 1;
+        }
         report.received_at_ms = now_ms32;
     }
 

@@ -85,6 +85,10 @@ impl Replication {
         }
     }
 
+    pub(in crate::engine) fn sessions_marked_by(&self, peer: PeerIndex) -> u64 {
+        self.active.as_ref().and_then(|r| r.session_meta.peer_state(peer)).map_or(0, |it| it.marked_sessions)
+    }
+
     /// Starts the scan that relays the peer's recent records, and runs its first step.
     pub(in crate::engine) fn start_dead_peer_relay(
         &mut self,

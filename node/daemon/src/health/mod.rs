@@ -22,7 +22,7 @@ use crate::redundancy::ElectionSnapshot;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tidegate_api::{ClusterStatus, NodeReadiness, PortDetails, PortState};
+use tidegate_api::{ClusterStatus, NodeReadiness, PortDetails, PortState, SyncStatus};
 use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_health::condition::Condition;
 use tidegate_health::peers::{Peer, PeerView};
@@ -50,7 +50,12 @@ pub(crate) fn collect(node: &Node, details: Option<&StatusDetails<'_>>) -> NodeH
     let cluster: Option<ClusterStatus> =
         details.and_then(|it| it.cluster.cloned()).or_else(|| node.local_cluster_status());
     if !node.is_witness() {
-        add_forwarding_conditions(node, cluster.as_ref(), &mut health.conditions);
+        add_forwarding_conditions(
+            node,
+            cluster.as_ref(),
+            details.and_then(|it| it.sync),
+            &mut health.conditions,
+        );
     }
     match &cluster {
         Some(cluster) => health.conditions.extend(cluster_report::conditions(cluster)),
@@ -72,7 +77,12 @@ pub(crate) fn dead_workers(node: &Node) -> impl Iterator<Item = Condition> {
     dead.map(|(worker, _)| Condition::WorkerDead(worker))
 }
 
-fn add_forwarding_conditions(node: &Node, cluster: Option<&ClusterStatus>, conditions: &mut Vec<Condition>) {
+fn add_forwarding_conditions(
+    node: &Node,
+    cluster: Option<&ClusterStatus>,
+    sync: Option<&SyncStatus>,
+    conditions: &mut Vec<Condition>,
+) {
     let ports: Vec<PortDetails> = node.port_list(&DataplaneMetrics::default()).ports;
     if conditions.is_empty() && ports.iter().all(PortDetails::carries_traffic) {
         // A port opens slightly before the workers start using it.
@@ -101,7 +111,12 @@ fn add_forwarding_conditions(node: &Node, cluster: Option<&ClusterStatus>, condi
         }))),
     }
     conditions.extend((!node.core.kernel_mirror.status().in_sync).then_some(Condition::RoutesNotRead));
-    conditions.extend(node.replication.out_of_sync_reason(&node.core.node_names()).map(Condition::OutOfSync));
+    // Only `status` shows the progress of a resync, because other callers log each new reason.
+    let out_of_sync_reason = match sync {
+        Some(sync) => sync.out_of_sync_reason(),
+        None => node.replication.out_of_sync_reason(&node.core.node_names()),
+    };
+    conditions.extend(out_of_sync_reason.map(Condition::OutOfSync));
     conditions.extend(node.redundancy.is_drained().then_some(Condition::Drained));
     conditions.extend(node.redundancy.is_drained_without_peer().then_some(Condition::DrainedWithoutPeer));
     conditions.extend(node.is_stopping.load(Ordering::Relaxed).then_some(Condition::Stopping));

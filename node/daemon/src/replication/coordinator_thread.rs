@@ -9,7 +9,7 @@ use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::OperatorRequest;
 use tidegate_sync::replication::coordinator::{
-    CoordinatorCommand, CoordinatorEvent, Departure, ReplicationCoordinator, ResyncRequestReason,
+    CoordinatorCommand, CoordinatorEvent, Departure, ReplicationCoordinator,
 };
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 use tidegate_sync::replication::heartbeat::Heartbeat;
@@ -35,7 +35,7 @@ pub(super) enum CoordinatorMessage {
     /// A peer reports whether it has capacity for this node's sessions.
     PeerCapacity(u16, bool),
     /// A peer or an operator requests a resync to the given node.
-    ResyncToPeer(u16),
+    ResyncToPeer(u16, ResyncReason),
     /// An operator requests a resync from the given node.
     ResyncFromPeer(u16),
     /// The ids of the forwarding nodes, and the ids of the witnesses that exchange heartbeats.
@@ -103,7 +103,7 @@ impl CoordinatorThread {
             CoordinatorMessage::PeerCapacity(node, has_capacity) => {
                 c.set_peer_has_capacity(node, has_capacity)
             }
-            CoordinatorMessage::ResyncToPeer(node) => c.on_resync_request(node, now),
+            CoordinatorMessage::ResyncToPeer(node, reason) => c.on_resync_request(node, reason, now),
             CoordinatorMessage::ResyncFromPeer(node) => self
                 .unsent_receiver_feedback
                 .push((node, ReceiverFeedback::ResyncRequest { reason: ResyncReason::Operator })),
@@ -132,11 +132,21 @@ impl CoordinatorThread {
                     c.on_resync_applied(shard, node, link, number, now);
                 }
             }
-            ShardEvent::ResyncNeeded { peer, reason, needed_since, .. } => match node(peer) {
+            ShardEvent::ResyncProgress { peer, sessions, .. } => {
+                if let Some(node) = node(peer) {
+                    c.on_resync_progress(shard, node, sessions, now);
+                }
+            }
+            ShardEvent::ResyncAcked { peer, number, .. } => {
+                if let Some(node) = node(peer) {
+                    c.on_resync_acked(node, number);
+                }
+            }
+            ShardEvent::ResyncNeeded { peer, reason, last_resync_number, .. } => match node(peer) {
                 Some(node) if reason.requires_request_to_peer() => {
                     self.unsent_receiver_feedback.push((node, ReceiverFeedback::ResyncRequest { reason }))
                 }
-                Some(node) => c.schedule_resync(node, needed_since, now),
+                Some(node) => c.schedule_resync(node, last_resync_number, now),
                 None => {}
             },
             ShardEvent::TableFull { peer, .. } | ShardEvent::CapacityRestored { peer, .. } => {
@@ -162,9 +172,8 @@ impl CoordinatorThread {
                 );
                 c.on_worker_stall(now);
             }
-            // The coordinator does not need these events. Acknowledgements and the shards' own status cover
-            // them.
-            ShardEvent::ResyncAcked { .. } | ShardEvent::BatchApplied { .. } => {}
+            // The worker acknowledges batches itself.
+            ShardEvent::BatchApplied { .. } => {}
         }
     }
 
@@ -204,11 +213,6 @@ impl CoordinatorThread {
                     }
                 }
                 CoordinatorCommand::RequestResync { node, reason } => {
-                    let reason = match reason {
-                        ResyncRequestReason::Stalled => ResyncReason::Stalled,
-                        ResyncRequestReason::Partitioned => ResyncReason::Partitioned,
-                        ResyncRequestReason::SenderLost => ResyncReason::SessionOriginNodeDied,
-                    };
                     self.unsent_receiver_feedback.push((node, ReceiverFeedback::ResyncRequest { reason }));
                 }
                 CoordinatorCommand::ResumeAgeing => {

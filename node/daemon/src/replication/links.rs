@@ -249,7 +249,7 @@ impl FrameReceiver for FeedbackHandler {
                         why = reason.name(),
                         "a peer requested a resync of all sessions that this node owns"
                     );
-                    replication.send_to_coordinator(CoordinatorMessage::ResyncToPeer(*node_id));
+                    replication.send_to_coordinator(CoordinatorMessage::ResyncToPeer(*node_id, reason));
                 }
             }
             Ok(())

@@ -54,7 +54,7 @@ use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_sync::groups::OperatorRequest;
 use tidegate_sync::replication::coordinator::{CoordinatorStatus, PeerUptimes};
-use tidegate_sync::replication::{RejectReason, ShardMessage};
+use tidegate_sync::replication::{RejectReason, ResyncReason, ShardMessage};
 use tidegate_sync_net::replicate::ReplicationTransport;
 use tidegate_util::lock;
 use tidegate_workers::NodeWorkers;
@@ -225,7 +225,7 @@ impl NodeReplicationState {
 
     /// Starts a resync with the peer in both directions.
     pub(crate) fn start_resync(&self, node: u16) {
-        self.send_to_coordinator(CoordinatorMessage::ResyncToPeer(node));
+        self.send_to_coordinator(CoordinatorMessage::ResyncToPeer(node, ResyncReason::Operator));
         self.send_to_coordinator(CoordinatorMessage::ResyncFromPeer(node));
     }
 

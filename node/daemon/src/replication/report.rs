@@ -162,6 +162,8 @@ impl NodeReplicationState {
             last_heartbeat_age_ms: report.last_heartbeat_age_ms,
             is_table_full: report.is_table_full,
             all_sessions_received: report.resync_complete,
+            resync_received_sessions: report.resync_received_sessions,
+            owned_sessions: report.advertised_state.map(|it| it.owned_sessions.into()),
             ..SyncPeer::default()
         };
         let peer_index = self.peer_index(report.node);

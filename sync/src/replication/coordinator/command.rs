@@ -1,5 +1,6 @@
 //! Commands and log events that the coordinator emits.
 
+use crate::replication::ResyncReason;
 use std::fmt;
 use std::sync::Arc;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
@@ -20,7 +21,7 @@ pub enum CoordinatorCommand {
         number: u64,
     },
     /// Requests a resync from the peer, over the acknowledgement stream.
-    RequestResync { node: u16, reason: ResyncRequestReason },
+    RequestResync { node: u16, reason: ResyncReason },
     /// Allows all shards to resume session ageing, which they suspend after a stall.
     ResumeAgeing,
     /// Confirms to all shards that the policy that the workers enforce is current, so that they forward again
@@ -31,17 +32,6 @@ pub enum CoordinatorCommand {
     },
     /// An event to log.
     LogEvent(CoordinatorEvent),
-}
-
-/// The reason for requesting a resync from a peer.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum ResyncRequestReason {
-    /// This node stalled, and the peer declared it dead in the meantime.
-    Stalled,
-    /// This node was on the minority side of a partition.
-    Partitioned,
-    /// Another peer failed before it had sent its sessions, which now have new owners.
-    SenderLost,
 }
 
 /// An event for the operator's log.

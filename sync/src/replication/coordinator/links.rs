@@ -17,7 +17,7 @@ impl ReplicationCoordinator {
         member.incarnation_and_link_number = Some((peer.incarnation, link));
         (
             member.partially_applied_resync,
-            member.resync_started_at,
+            member.latest_outgoing_resync,
             member.resync_pending_since,
             member.is_table_full,
         ) = (None, None, None, false);
@@ -41,6 +41,7 @@ impl ReplicationCoordinator {
         self.linked_non_members.retain(|peer_node, member| *peer_node != node || !uses_link(member));
         if let Some(member) = self.member_state_by_peer.get_mut(&node).filter(|member| uses_link(member)) {
             (member.incarnation_and_link_number, member.partially_applied_resync) = (None, None);
+            member.resynced_sessions_by_shard.clear();
         }
         self.reevaluate_cluster_view(now);
     }

@@ -28,6 +28,7 @@
 
 mod command;
 mod links;
+mod outgoing_resyncs;
 mod policy_confirmation;
 mod restart;
 mod status;
@@ -35,7 +36,7 @@ mod sync_state;
 #[cfg(test)]
 mod tests;
 
-pub use command::{CoordinatorCommand, CoordinatorEvent, ResyncRequestReason};
+pub use command::{CoordinatorCommand, CoordinatorEvent};
 pub use restart::{Departure, PeerUptimes, RestoreDecision};
 pub use status::{CoordinatorPeerStatus, CoordinatorStatus};
 pub use sync_state::{SessionSyncState, SyncWaitReason};
@@ -45,6 +46,7 @@ use super::heartbeat::Heartbeat;
 use crate::groups::{ElectionClusterView, GroupAdvert};
 use crate::live_peer::LivePeer;
 use arrayvec::ArrayVec;
+use outgoing_resyncs::StartedResync;
 use policy_confirmation::PolicyFreshnessCheck;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -54,14 +56,6 @@ use tidegate_dataplane::time::Now;
 /// Maximum number of queued commands. The oldest is dropped if the caller never polls. View changes and peer
 /// deaths cannot fill the queue between two polls.
 const MAX_QUEUED_COMMANDS: usize = 1_024;
-/// Minimum interval between the starts of two resyncs to the same peer.
-const MIN_RESYNC_INTERVAL_MS: u64 = 1_000;
-/// Assumed maximum transit time of a peer's resync request. A resync that started within this time before the
-/// request arrived is taken to satisfy it.
-const RESYNC_REQUEST_TRANSIT_MAX_MS: u64 = 300;
-/// Maximum time that a resync waits for the peer's view to match the local view. With different views the
-/// peer cannot sweep stale sessions, and the resync has to be repeated.
-const RESYNC_VIEW_MATCH_TIMEOUT_MS: u64 = 1_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CoordinatorConfig {
@@ -82,11 +76,13 @@ struct MemberReplicationState {
     /// Number of the replication link that carried the resync recorded in `resync_completed_by_incarnation`.
     completed_resync_link_number: u64,
     partially_applied_resync: Option<PartiallyAppliedResync>,
-    /// When this node last requested a resync from the peer, and how many milliseconds it then waits.
+    /// When this node last requested a resync from the peer or saw one progress, and how many milliseconds it then
+    /// waits before its next request.
     last_resync_request: Option<(Now, u64)>,
-    /// When the last resync to the peer started. `resync_pending_since` is the time since which another one
-    /// has been pending.
-    resync_started_at: Option<Now>,
+    /// Sessions received in the peer's incomplete resync, by local shard.
+    resynced_sessions_by_shard: BTreeMap<u16, u64>,
+    latest_outgoing_resync: Option<StartedResync>,
+    /// The time since which a resync to the peer has been waiting to start.
     resync_pending_since: Option<Now>,
     /// The peer reported that it has no capacity for this node's sessions.
     is_table_full: bool,
@@ -301,6 +297,7 @@ impl ReplicationCoordinator {
                 (member.resync_completed_by_incarnation, member.completed_resync_link_number) =
                     (Some(incarnation), link_number);
                 (member.partially_applied_resync, member.last_resync_request) = (None, None);
+                member.resynced_sessions_by_shard.clear();
             }
         }
         self.reevaluate_cluster_view(now);
@@ -324,26 +321,6 @@ impl ReplicationCoordinator {
         if let Some(member) = self.member_state_mut(node) {
             member.is_table_full = !has_capacity;
         }
-    }
-
-    /// Schedules a resync to `node` at the request of that peer or of an operator.
-    pub fn on_resync_request(&mut self, node: u16, now: Now) {
-        self.schedule_resync(node, Now(now.0.saturating_sub(RESYNC_REQUEST_TRANSIT_MAX_MS)), now);
-    }
-
-    /// Schedules a resync to `node`, which has been missing records since `since`. The request is ignored if
-    /// a resync started after `since` and within the last `MIN_RESYNC_INTERVAL_MS`, because that resync
-    /// should deliver the records. If it does not, the shard repeats the request.
-    pub fn schedule_resync(&mut self, node: u16, since: Now, now: Now) {
-        self.advance_clock(now);
-        if let Some(member) = self.member_state_mut(node)
-            && member
-                .resync_started_at
-                .is_none_or(|at| at <= since || now.ms_since(at) >= MIN_RESYNC_INTERVAL_MS)
-        {
-            member.resync_pending_since.get_or_insert(now);
-        }
-        self.reevaluate_cluster_view(now);
     }
 
     /// Records that a worker stalled for longer than the failure detection time. Takes this node out of sync,
@@ -531,37 +508,6 @@ impl ReplicationCoordinator {
         if view != *self.cluster_view {
             self.cluster_view = Arc::new(view);
             self.queue_command(CoordinatorCommand::SetView(self.cluster_view.clone()));
-        }
-    }
-
-    /// Starts the pending resyncs to connected peers, at most one per peer every `MIN_RESYNC_INTERVAL_MS`. A
-    /// resync first waits up to `RESYNC_VIEW_MATCH_TIMEOUT_MS` for the peer's view to match the local view.
-    fn start_resyncs(&mut self, now: Now) {
-        let digest = self.cluster_view.owner_candidates_digest();
-        let view_matches = |node: u16| {
-            self.failure_detector
-                .advertised_state(node)
-                .is_some_and(|advertised| advertised.view_digest == digest)
-        };
-        let is_due = |(node, m): &(&u16, &MemberReplicationState)| {
-            let interval_elapsed =
-                m.resync_started_at.is_none_or(|at| now.ms_since(at) >= MIN_RESYNC_INTERVAL_MS);
-            let is_requested = m
-                .resync_pending_since
-                .is_some_and(|at| view_matches(**node) || now.ms_since(at) >= RESYNC_VIEW_MATCH_TIMEOUT_MS);
-            m.incarnation_and_link_number.is_some() && interval_elapsed && is_requested
-        };
-        let due: ArrayVec<u16, NODES_MAX> =
-            self.member_state_by_peer.iter().filter(is_due).map(|(node, _)| *node).take(NODES_MAX).collect();
-        for node in due {
-            self.last_allocated_resync_number += 1;
-            if let Some(member) = self.member_state_by_peer.get_mut(&node) {
-                (member.resync_pending_since, member.resync_started_at) = (None, Some(now));
-            }
-            self.queue_command(CoordinatorCommand::StartResync {
-                node,
-                number: self.last_allocated_resync_number,
-            });
         }
     }
 }

@@ -50,6 +50,8 @@ pub struct CoordinatorPeerStatus {
     pub link_number: Option<u64>,
     /// Whether the peer's current incarnation has completed a resync to this node.
     pub resync_complete: bool,
+    /// Sessions received so far, while a resync from the peer is incomplete.
+    pub resync_received_sessions: Option<u64>,
     /// The state that the peer advertises. `None` unless heartbeats flow in both directions and the peer's
     /// workers are running.
     pub advertised_state: Option<PeerAdvertisedState>,
@@ -97,6 +99,8 @@ impl ReplicationCoordinator {
                 m.resync_completed_by_incarnation.is_some()
                     && m.resync_completed_by_incarnation == incarnation
             }),
+            resync_received_sessions: member
+                .and_then(|m| m.resynced_sessions_by_shard.values().copied().reduce(|a, b| a + b)),
             advertised_state: self.failure_detector.advertised_state(node),
             last_heartbeat_age_ms: detector_state.and_then(|(_, _, age)| age),
         }

@@ -1,7 +1,8 @@
 //! This node's sync state and its transitions.
 
-use super::{CoordinatorCommand, CoordinatorEvent, ReplicationCoordinator, ResyncRequestReason};
+use super::{CoordinatorCommand, CoordinatorEvent, ReplicationCoordinator};
 use crate::live_peer::LivePeer;
+use crate::replication::ResyncReason;
 use crate::replication::heartbeat::Heartbeat;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
@@ -198,8 +199,18 @@ impl ReplicationCoordinator {
         u64::from(self.failure_detector.timers().detection_ms)
     }
 
-    fn request_resyncs(&mut self, nodes: &[u16], reason: ResyncRequestReason, now: Now) {
-        // A repeated request restarts the resync, so the wait doubles until that of a large table can finish.
+    /// Records how many sessions a local shard has received in the running resync from `node`, and postpones the
+    /// next request for one.
+    pub fn on_resync_progress(&mut self, shard: u16, node: u16, sessions: u64, now: Now) {
+        let first_wait_ms = self.missing_member_timeout_ms();
+        if let Some(member) = self.member_state_mut(node) {
+            member.resynced_sessions_by_shard.insert(shard, sessions);
+            member.last_resync_request.get_or_insert((now, first_wait_ms)).0 = now;
+        }
+    }
+
+    fn request_resyncs(&mut self, nodes: &[u16], reason: ResyncReason, now: Now) {
+        // The wait doubles, because a resync that does not fit into the table never completes.
         let first_wait_ms = self.missing_member_timeout_ms();
         for node in nodes {
             let Some(member) = self.member_state_by_peer.get_mut(node) else { continue };
@@ -215,11 +226,13 @@ impl ReplicationCoordinator {
 
     /// Returns the reason to put in a resync request. The first resync after startup needs no request, because
     /// peers send one to every new incarnation.
-    fn resync_request_reason(&self, reason: SyncWaitReason) -> Option<ResyncRequestReason> {
+    fn resync_request_reason(&self, reason: SyncWaitReason) -> Option<ResyncReason> {
         match reason {
-            SyncWaitReason::Startup => self.has_lost_resync_sender.then_some(ResyncRequestReason::SenderLost),
-            SyncWaitReason::Stalled => Some(ResyncRequestReason::Stalled),
-            SyncWaitReason::Partitioned => Some(ResyncRequestReason::Partitioned),
+            SyncWaitReason::Startup => {
+                self.has_lost_resync_sender.then_some(ResyncReason::SessionOriginNodeDied)
+            }
+            SyncWaitReason::Stalled => Some(ResyncReason::Stalled),
+            SyncWaitReason::Partitioned => Some(ResyncReason::Partitioned),
         }
     }
 }

@@ -4,6 +4,7 @@
 mod restart;
 
 use super::*;
+use crate::replication::ResyncReason;
 use crate::replication::failure_detector::PeerHeartbeatState;
 use crate::replication::heartbeat::SeenPeer;
 use tidegate_dataplane::splitmix;
@@ -137,7 +138,8 @@ fn lost_sender_needs_another_resync() {
         apply_resync(&mut coordinator, 2, 1, 1, 100);
         run_with_heartbeats(&mut coordinator, 100, 500, &later);
         assert_eq!(alive_and_in_sync(&coordinator).1, [2]);
-        let request = CoordinatorCommand::RequestResync { node: 2, reason: ResyncRequestReason::SenderLost };
+        let request =
+            CoordinatorCommand::RequestResync { node: 2, reason: ResyncReason::SessionOriginNodeDied };
         assert!(drain_commands(&mut coordinator).contains(&request));
         apply_resync(&mut coordinator, 2, 1, 2, 500);
         assert!(coordinator.is_in_sync());
@@ -323,10 +325,7 @@ fn long_stall_requires_resync_before_ageing() {
         1,
         "asked once"
     );
-    assert!(
-        commands
-            .contains(&CoordinatorCommand::RequestResync { node: 2, reason: ResyncRequestReason::Stalled })
-    );
+    assert!(commands.contains(&CoordinatorCommand::RequestResync { node: 2, reason: ResyncReason::Stalled }));
     assert!(
         !commands.contains(&CoordinatorCommand::ResumeAgeing)
             && !commands.contains(&CoordinatorCommand::PeerDied { incarnation: PEER_B })
@@ -379,8 +378,8 @@ fn only_minority_side_resyncs_after_partition() {
         1_050,
         &[heartbeat(PEER_B, true, &[LOCAL, PEER_C]), heartbeat(PEER_C, true, &[LOCAL, PEER_B])],
     );
-    let requests = [2, 3]
-        .map(|node| CoordinatorCommand::RequestResync { node, reason: ResyncRequestReason::Partitioned });
+    let requests =
+        [2, 3].map(|node| CoordinatorCommand::RequestResync { node, reason: ResyncReason::Partitioned });
     let commands = drain_commands(&mut coordinator);
     assert!(requests.iter().all(|o| commands.contains(o)), "{commands:?}");
     apply_resync(&mut coordinator, 2, 3, 2, 1_050);
@@ -401,7 +400,7 @@ fn resync_awaits_matching_views_and_is_throttled() {
             |o| if let CoordinatorCommand::StartResync { number, .. } = o { Some(number) } else { None };
         drain_commands(coordinator).into_iter().filter_map(number).collect::<Vec<_>>()
     };
-    coordinator.schedule_resync(2, Now(1_000), Now(1_000));
+    coordinator.schedule_resync(2, 0, Now(1_000));
     assert_eq!(resyncs(&mut coordinator), [0_u64; 0], "B's view is another one yet");
     let matching_view = Heartbeat {
         view_digest: coordinator.cluster_view().owner_candidates_digest(),
@@ -410,15 +409,15 @@ fn resync_awaits_matching_views_and_is_throttled() {
     coordinator.on_heartbeat(&matching_view, Now(1_010));
     assert_eq!(resyncs(&mut coordinator), [1]);
     // The other shards request the same resync before they receive the order.
-    coordinator.schedule_resync(2, Now(1_009), Now(1_011));
-    coordinator.on_resync_request(2, Now(1_200));
+    coordinator.schedule_resync(2, 0, Now(1_011));
+    coordinator.on_resync_request(2, ResyncReason::Operator, Now(1_200));
     run_with_heartbeats(&mut coordinator, 1_200, 2_500, std::slice::from_ref(&matching_view));
     assert_eq!(resyncs(&mut coordinator), [0_u64; 0]);
-    coordinator.on_resync_request(2, Now(2_500));
+    coordinator.on_resync_request(2, ResyncReason::Operator, Now(2_500));
     assert_eq!(resyncs(&mut coordinator), [2]);
     // A request during a running resync starts another one after a pause. Fails if that request is forgotten,
     // because the requester repeats it with increasing backoff.
-    coordinator.schedule_resync(2, Now(2_600), Now(2_600));
+    coordinator.schedule_resync(2, 2, Now(2_600));
     run_with_heartbeats(&mut coordinator, 2_600, 3_500, std::slice::from_ref(&matching_view));
     assert_eq!(resyncs(&mut coordinator), [0_u64; 0]);
     run_with_heartbeats(&mut coordinator, 3_500, 3_520, std::slice::from_ref(&matching_view));
@@ -426,7 +425,7 @@ fn resync_awaits_matching_views_and_is_throttled() {
     // Views that never agree do not delay the resync forever.
     let different_view = Heartbeat { view_digest: 1, ..matching_view };
     run_with_heartbeats(&mut coordinator, 3_520, 5_000, std::slice::from_ref(&different_view));
-    coordinator.on_resync_request(2, Now(5_000));
+    coordinator.on_resync_request(2, ResyncReason::Operator, Now(5_000));
     run_with_heartbeats(&mut coordinator, 5_000, 5_990, std::slice::from_ref(&different_view));
     assert_eq!(resyncs(&mut coordinator), [0_u64; 0]);
     run_with_heartbeats(&mut coordinator, 5_990, 6_020, std::slice::from_ref(&different_view));
@@ -434,9 +433,50 @@ fn resync_awaits_matching_views_and_is_throttled() {
     // No resync is started without a link, or to a non-member.
     coordinator.on_link_down(2, 1, Now(6_020));
     run_with_heartbeats(&mut coordinator, 6_020, 8_000, &[different_view]);
-    coordinator.on_resync_request(2, Now(8_000));
-    coordinator.on_resync_request(9, Now(8_000));
+    coordinator.on_resync_request(2, ResyncReason::Operator, Now(8_000));
+    coordinator.on_resync_request(9, ResyncReason::Operator, Now(8_000));
     assert_eq!(resyncs(&mut coordinator), [0_u64; 0]);
+}
+
+// Fails if a peer's repeated request restarts a transfer, or if a reason no longer starts one.
+#[test]
+fn request_starts_resync_unless_one_is_running() {
+    for reason in ResyncReason::ALL.into_iter().filter(|reason| reason.requires_request_to_peer()) {
+        let mut coordinator = synced_coordinator();
+        let starts = [1_000, 3_000, 5_000].map(|ms| {
+            coordinator.on_resync_request(2, reason, Now(ms));
+            run_with_heartbeats(&mut coordinator, ms, ms + 2_000, &[heartbeat(PEER_B, true, &[LOCAL])]);
+            // The peer acknowledges the part of one of the two shards.
+            coordinator.on_resync_acked(2, 1);
+            drain_commands(&mut coordinator)
+                .iter()
+                .any(|it| matches!(it, CoordinatorCommand::StartResync { .. }))
+        });
+        assert_eq!(starts, [true, false, true], "{reason:?}");
+    }
+}
+
+// Fails if a node repeats its request during a transfer, which a peer with release 0.7.0 would restart.
+#[test]
+fn request_is_repeated_only_without_progress() {
+    let mut coordinator = synced_coordinator();
+    coordinator.on_worker_stall(Now(1_000));
+    coordinator.on_heartbeat(&heartbeat(PEER_B, true, &[]), Now(1_000));
+    let requests_in_second = |s: &u64| {
+        if (2..=20).contains(s) {
+            coordinator.on_resync_progress(0, 2, *s, Now(s * 1_000));
+        }
+        run_with_heartbeats(
+            &mut coordinator,
+            s * 1_000,
+            (s + 1) * 1_000,
+            &[heartbeat(PEER_B, true, &[LOCAL])],
+        );
+        drain_commands(&mut coordinator)
+            .iter()
+            .any(|it| matches!(it, CoordinatorCommand::RequestResync { .. }))
+    };
+    assert_eq!((1..25).filter(requests_in_second).collect::<Vec<_>>(), [1, 23]);
 }
 
 #[test]
@@ -610,7 +650,7 @@ fn all_nodes_detect_death_in_time() {
 fn link_established_before_membership_counts_later() {
     let mut coordinator = coordinator_with_members(&[1]);
     coordinator.on_link_up(PEER_B, 1, Now(0));
-    coordinator.schedule_resync(2, Now(0), Now(0));
+    coordinator.schedule_resync(2, 0, Now(0));
     run_with_heartbeats(&mut coordinator, 0, 1_000, &[heartbeat(PEER_B, false, &[])]);
     assert_eq!(alive_and_in_sync(&coordinator), (vec![1], vec![1]), "nobody is alive who is no member");
     let starts_resync = |coordinator: &mut ReplicationCoordinator| {
@@ -634,7 +674,7 @@ fn link_established_before_membership_counts_later() {
     coordinator.on_link_up(PEER_B, 1, Now(0));
     coordinator.on_link_down(2, 1, Now(100));
     coordinator.set_members(&[1, 2], Now(500));
-    coordinator.on_resync_request(2, Now(500));
+    coordinator.on_resync_request(2, ResyncReason::Operator, Now(500));
     run_with_heartbeats(&mut coordinator, 500, 3_000, &[heartbeat(PEER_B, false, &[LOCAL])]);
     assert!(!starts_resync(&mut coordinator));
 }

@@ -186,6 +186,9 @@ pub enum ShardEvent {
         /// Batch number.
         number: u64,
     },
+    /// A resync from the peer is running, and this shard has received about this many sessions. Repeated until
+    /// the resync has been applied or abandoned.
+    ResyncProgress { peer: PeerIndex, link: u64, sessions: u64 },
     /// This shard has applied a complete resync from the peer, and has removed the sessions that no longer
     /// exist there. Reported only if the views matched throughout the resync and all its sessions fitted into
     /// the table.
@@ -206,13 +209,13 @@ pub enum ShardEvent {
     },
     /// A resync is needed. If [`ResyncReason::requires_request_to_peer`] is true, the node must request it from
     /// the peer ([`crate::replication::ReceiverFeedback::ResyncRequest`]). Otherwise all local shards must send one.
-    /// The event is repeated with exponential backoff until the resync happens.
+    /// The event is repeated with exponential backoff until the resync begins.
     ResyncNeeded {
         peer: PeerIndex,
         link: u64,
         reason: ResyncReason,
-        /// When the resync became necessary.
-        needed_since: Now,
+        /// Number of the last resync to the peer that this shard was told to start, or 0.
+        last_resync_number: u64,
     },
     /// A session from the peer did not fit into the table. Not repeated until after
     /// [`ShardEvent::CapacityRestored`] or a restart of the peer.

@@ -13,7 +13,8 @@
 //! | `channel` | interface to the rest of the node: incoming messages and outgoing events |
 //! | `peer` | per-peer state |
 //! | `send` | batches from the change log and resyncs, back-pressure, acknowledgements |
-//! | `receive` | applying messages and items, incoming resyncs, sweeping stale sessions |
+//! | `receive` | applying messages and items |
+//! | `incoming_resync` | progress of a resync from a peer, sweeping stale sessions |
 //! | `idle_query` | idle queries before a shared session expires |
 //! | `comparison`, `repair` | background comparison of the tables, and repair of the differences |
 //! | `rtt` | round-trip time estimate |
@@ -25,6 +26,7 @@ mod channel;
 mod comparison;
 mod delay_baseline;
 mod idle_query;
+mod incoming_resync;
 mod log_head_history;
 mod peer;
 mod receive;
@@ -197,6 +199,7 @@ impl ShardReplicator {
         }
         self.change_log_head_history.record_head_if_due(now, state.change_log_head());
         self.process_queued_messages(state, now, channel);
+        self.report_resync_progress(state, now, channel);
         self.sweep_stale_replicas(state, now, channel);
         self.report_absent_peers(state, now);
         self.advance_idle_query_rounds(state, now);
@@ -297,25 +300,22 @@ impl ShardReplicator {
     fn emit_resync_requests(&mut self, state: &ShardState, now: Now, channel: &mut dyn ShardChannel) {
         for peer_state in self.peers.iter_mut().flatten() {
             let Some(link) = peer_state.link_number else { continue };
-            let peer = peer_state.peer;
+            let (peer, last_resync_number) = (peer_state.peer, peer_state.last_outgoing_resync_number);
+            let is_receiving = peer_state.newest_incoming_resync().is_some();
             let mut emit_if_due = |request: &mut peer::PendingResyncRequest| {
                 if request.reschedule_if_due(now) {
                     channel.emit_event(ShardEvent::ResyncNeeded {
                         peer,
                         link,
                         reason: request.reason,
-                        needed_since: request.resync_needed_since,
+                        last_resync_number,
                     });
                 }
             };
-            if let Some(request) =
-                peer_state.outgoing_resync_request.as_mut().filter(|_| peer_state.outgoing_resync.is_none())
-            {
+            if let Some(request) = &mut peer_state.outgoing_resync_request {
                 emit_if_due(request);
             }
-            if let Some(request) =
-                peer_state.pending_resync_request.as_mut().filter(|_| peer_state.incoming_resync.is_none())
-            {
+            if let Some(request) = peer_state.pending_resync_request.as_mut().filter(|_| !is_receiving) {
                 let (used, capacity) = state.session_count_and_capacity();
                 let free_slots = u64::from(capacity.saturating_sub(used));
                 if request.reason != ResyncReason::CapacityRestored

@@ -35,28 +35,13 @@ const NON_OWNER_TRAFFIC_HOLD_MS: u64 = 10_000;
 #[derive(Debug)]
 pub(super) struct PendingResyncRequest {
     pub(super) reason: ResyncReason,
-    pub(super) resync_needed_since: Now,
     next_attempt_at: Now,
     backoff_ms: u64,
 }
 
 impl PendingResyncRequest {
-    /// Creates a request that is due at `resync_needed_since`.
-    fn new(reason: ResyncReason, resync_needed_since: Now) -> Self {
-        PendingResyncRequest {
-            reason,
-            resync_needed_since,
-            next_attempt_at: resync_needed_since,
-            backoff_ms: INITIAL_RESYNC_BACKOFF_MS,
-        }
-    }
-
-    /// Delays the first request by the initial backoff.
-    fn with_initial_backoff(self) -> Self {
-        PendingResyncRequest {
-            next_attempt_at: Now(self.resync_needed_since.0 + INITIAL_RESYNC_BACKOFF_MS),
-            ..self
-        }
+    fn new(reason: ResyncReason, due_at: Now) -> Self {
+        PendingResyncRequest { reason, next_attempt_at: due_at, backoff_ms: INITIAL_RESYNC_BACKOFF_MS }
     }
 
     /// Returns true if the request is due, and in that case schedules the next one and doubles the backoff.
@@ -111,8 +96,9 @@ pub(super) struct IncomingResync {
     /// Whether the two nodes' views have matched throughout the resync.
     pub(super) cluster_views_matched: bool,
     pub(super) started_at: Now,
-    /// The next slot to sweep. `None` until all streams have ended the resync.
-    pub(super) next_slot_to_sweep: Option<u32>,
+    /// The value of `PeerReplication::net_marked_sessions` when the resync began.
+    pub(super) marked_sessions_at_start: i64,
+    pub(super) next_slot_to_sweep: u32,
 }
 
 /// A batch that has not been acknowledged.
@@ -187,6 +173,8 @@ pub(super) struct PeerReplication {
     pub(super) outgoing_resync: Option<OutgoingResync>,
     /// Number of the resync whose end marker is in the open batch.
     pub(super) open_batch_completed_resync_number: Option<u64>,
+    pub(super) last_outgoing_resync_number: u64,
+    /// Set until the resync begins. Only a new link or a log overrun then needs another.
     pub(super) outgoing_resync_request: Option<PendingResyncRequest>,
     pub(super) pending_idle_query_answers: VecDeque<PendingIdleQueryAnswer>,
     /// When the peer last sent an update of a session that it neither created nor owns. The peer forwards
@@ -204,6 +192,9 @@ pub(super) struct PeerReplication {
     /// The mark-and-sweep generation assigned to received sessions, by stream.
     pub(super) sweep_generation_by_stream: Vec<u32>,
     pub(super) incoming_resync: Option<IncomingResync>,
+    /// A resync that all streams have ended. Its sweep continues even if another resync begins.
+    pub(super) resync_being_swept: Option<IncomingResync>,
+    pub(super) next_resync_progress_at: Now,
     pub(super) pending_resync_request: Option<PendingResyncRequest>,
     /// Number of the peer's sessions dropped because the local table was full, since the peer's latest resync
     /// began.
@@ -250,6 +241,7 @@ impl PeerReplication {
             unconsumed_rtt_sample_times: None,
             outgoing_resync: None,
             open_batch_completed_resync_number: None,
+            last_outgoing_resync_number: 0,
             outgoing_resync_request: None,
             pending_idle_query_answers: VecDeque::new(),
             last_non_owner_update_at: None,
@@ -258,6 +250,8 @@ impl PeerReplication {
             incarnation_first_sweep_generation: 0,
             sweep_generation_by_stream: Vec::new(),
             incoming_resync: None,
+            resync_being_swept: None,
+            next_resync_progress_at: Now(0),
             pending_resync_request: None,
             sessions_dropped_table_full: 0,
             table_full_reported: false,
@@ -277,7 +271,7 @@ impl PeerReplication {
         self.incarnation_first_sweep_generation = self.latest_resync_sweep_generation;
         self.is_peer_table_full = false;
         (self.sessions_dropped_table_full, self.table_full_reported) = (0, false);
-        (self.incoming_resync, self.pending_resync_request) = (None, None);
+        (self.resync_being_swept, self.pending_resync_request) = (None, None);
         (self.acked_below_seq, self.missed_changes_from_seq) = (u64::MAX, u64::MAX);
         self.mark_out_of_sync(ResyncReason::Joined, log_head, now);
     }
@@ -299,7 +293,7 @@ impl PeerReplication {
             self.outgoing_resync_request = Some(PendingResyncRequest::new(reason, now));
         }
         // Discard a partly received resync. The sender knows that it has to start again.
-        self.incoming_resync = self.incoming_resync.take().filter(|r| r.next_slot_to_sweep.is_some());
+        self.incoming_resync = None;
     }
 
     /// Marks the link as down, and discards unsent and unacknowledged batches and any outgoing resync.
@@ -331,20 +325,21 @@ impl PeerReplication {
 
     /// Returns true while a resync in either direction explains differences between the tables.
     pub(super) fn is_resyncing(&self) -> bool {
-        self.needs_resync || self.incoming_resync.is_some()
+        self.needs_resync || self.newest_incoming_resync().is_some()
+    }
+
+    /// Returns the resync that is being received or swept.
+    pub(super) fn newest_incoming_resync(&self) -> Option<&IncomingResync> {
+        self.incoming_resync.as_ref().or(self.resync_being_swept.as_ref())
     }
 
     /// Schedules a request for a resync from the peer, after a backoff.
     pub(super) fn request_incoming_resync(&mut self, reason: ResyncReason, now: Now) {
         self.resync_counts_by_reason[reason as usize] += 1;
-        match &mut self.pending_resync_request {
-            // Keep the current backoff.
-            Some(request) => request.reason = reason,
-            None => {
-                self.pending_resync_request =
-                    Some(PendingResyncRequest::new(reason, now).with_initial_backoff())
-            }
-        }
+        // The delay lets the acknowledgement of a failed resync arrive first. An earlier request keeps its backoff.
+        let due_at = Now(now.0 + INITIAL_RESYNC_BACKOFF_MS);
+        let request = self.pending_resync_request.get_or_insert(PendingResyncRequest::new(reason, due_at));
+        (request.reason, request.next_attempt_at) = (reason, request.next_attempt_at.max(due_at));
     }
 
     /// Queues the answer to a round of idle queries, or drops it if the queue is full.
@@ -429,7 +424,7 @@ impl PeerReplication {
         self.link_number?;
         if self.batch_awaiting_ring_space.is_some()
             || self.outgoing_resync.is_some()
-            || self.incoming_resync.is_some()
+            || self.newest_incoming_resync().is_some()
             || self.comparison.has_pending_work()
         {
             return Some(PENDING_WORK_POLL_INTERVAL_MS);
@@ -472,10 +467,9 @@ impl PeerReplication {
                 completed_resync = batch.completed_resync_number;
             }
         }
-        if completed_resync.is_some() && self.outgoing_resync.is_none() {
+        if completed_resync == Some(self.last_outgoing_resync_number) {
             self.needs_resync = false;
             self.missed_changes_from_seq = u64::MAX;
-            self.outgoing_resync_request = None;
         }
         if !self.needs_resync {
             self.replicated_below_seq = self.acked_below_seq;
@@ -506,9 +500,8 @@ impl PeerReplication {
                 .as_ref()
                 .map(|r| (r.resync_number, r.started_at.0, r.sessions_sent)),
             incoming_resync_progress: self
-                .incoming_resync
-                .as_ref()
-                .map(|r| (r.resync_number, r.started_at.0, r.next_slot_to_sweep.is_some())),
+                .newest_incoming_resync()
+                .map(|r| (r.resync_number, r.started_at.0, self.incoming_resync.is_none())),
             pending_resync_reason: self
                 .outgoing_resync_request
                 .as_ref()

@@ -1,6 +1,6 @@
 //! Receive path of a shard: applies messages from the node's I/O tasks and items from peers.
 
-use super::peer::{IncomingResync, PeerReplication, PendingIdleQueryAnswer};
+use super::peer::{PeerReplication, PendingIdleQueryAnswer};
 use super::{ReceivedBatchItem, ResyncReason, ShardChannel, ShardEvent, ShardMessage, ShardReplicator};
 use crate::format::Format;
 use crate::replication::comparison_message::ComparisonMessage;
@@ -14,8 +14,6 @@ use tidegate_dataplane::time::Now;
 const MIN_FORMAT_DISTINGUISHING_ICMP_QUERIES: Format = Format(2);
 /// Maximum number of messages processed per run, regardless of their size.
 const MAX_MESSAGES_PER_EXCHANGE: usize = 256;
-/// Number of table slots swept per run for each peer.
-const RESYNC_SWEEP_SLOTS_PER_EXCHANGE: u32 = 4096;
 
 impl ShardReplicator {
     /// Processes messages until the queue is empty or the run's budget is exhausted.
@@ -202,11 +200,11 @@ impl ShardReplicator {
                 state.apply_supplement(peer_state.incarnation, id, &tuple, &supplement)
             }
             ReceivedBatchItem::ResyncBegin { number, view_digest } => {
-                peer_state.on_resync_begin(stream, number, view_digest == digest(), now);
+                peer_state.on_resync_begin(stream, number, view_digest == digest(), state, now);
                 state.note_resync_start(peer, peer_state.latest_resync_sweep_generation);
             }
             ReceivedBatchItem::ResyncEnd { number, view_digest } => {
-                peer_state.on_resync_end(stream, number, view_digest == digest(), now)
+                peer_state.on_resync_end(stream, number, view_digest == digest())
             }
             ReceivedBatchItem::IdleQueries { number: request_number, queries } => {
                 queries.iter().for_each(|query| state.answer_idle_query(query, now));
@@ -220,42 +218,6 @@ impl ShardReplicator {
                 });
             }
             ReceivedBatchItem::QueriesAnswered { .. } => {}
-        }
-    }
-
-    /// Continues the sweep after each fully received resync, which removes the sessions that no longer exist
-    /// on the peer.
-    pub(super) fn sweep_stale_replicas(
-        &mut self,
-        state: &mut ShardState,
-        now: Now,
-        channel: &mut dyn ShardChannel,
-    ) {
-        for peer_state in self.peers.iter_mut().flatten() {
-            let Some(resync) = &mut peer_state.incoming_resync else { continue };
-            let Some(cursor) = resync.next_slot_to_sweep else { continue };
-            if !resync.cluster_views_matched {
-                peer_state.incoming_resync = None;
-                peer_state.request_incoming_resync(ResyncReason::InSyncViewsDiffered, now);
-                continue;
-            }
-            let (peer, incarnation, generation) =
-                (peer_state.peer, peer_state.incarnation, resync.sweep_generation);
-            let next = state.sweep_sessions_missing_from_resync(
-                peer,
-                incarnation,
-                peer_state.incarnation_first_sweep_generation,
-                generation,
-                cursor,
-                RESYNC_SWEEP_SLOTS_PER_EXCHANGE,
-                now,
-            );
-            if next.is_some() {
-                resync.next_slot_to_sweep = next;
-            } else {
-                let view_digest = state.cluster_view().map_or(0, |view| view.owner_candidates_digest());
-                peer_state.finish_incoming_resync(view_digest, now, channel);
-            }
         }
     }
 }
@@ -291,79 +253,6 @@ impl PeerReplication {
                 }
             }
         }
-    }
-
-    fn on_resync_begin(&mut self, stream: u16, resync_number: u64, views_match: bool, now: Now) {
-        let streams = self.sweep_generation_by_stream.len();
-        if self.incoming_resync.as_ref().is_some_and(|r| {
-            r.resync_number > resync_number
-                || r.next_slot_to_sweep.is_some() && r.resync_number == resync_number
-        }) {
-            return;
-        }
-        if self.incoming_resync.as_ref().is_none_or(|r| r.resync_number != resync_number) {
-            self.latest_resync_sweep_generation += 1;
-            self.sessions_dropped_table_full = 0;
-            self.incoming_resync = Some(IncomingResync {
-                resync_number,
-                sweep_generation: self.latest_resync_sweep_generation,
-                has_begun_by_stream: vec![false; streams],
-                streams_ended: vec![false; streams],
-                cluster_views_matched: true,
-                started_at: now,
-                next_slot_to_sweep: None,
-            });
-        }
-        let (Some(resync), Some(generation)) =
-            (&mut self.incoming_resync, self.sweep_generation_by_stream.get_mut(usize::from(stream)))
-        else {
-            return;
-        };
-        *generation = resync.sweep_generation;
-        resync.cluster_views_matched &= views_match;
-        resync.has_begun_by_stream[usize::from(stream)] = true;
-    }
-
-    fn on_resync_end(&mut self, stream: u16, number: u64, views_match: bool, now: Now) {
-        let Some(resync) = self.incoming_resync.as_mut().filter(|r| r.resync_number == number) else {
-            return;
-        };
-        let stream = usize::from(stream);
-        if resync.has_begun_by_stream.get(stream) != Some(&true) {
-            return;
-        }
-        resync.cluster_views_matched &= views_match;
-        resync.streams_ended[stream] = true;
-        if !resync.streams_ended.iter().all(|ended| *ended) {
-            return;
-        }
-        if resync.cluster_views_matched {
-            resync.next_slot_to_sweep = Some(0);
-        } else {
-            // With different views, sweeping is unsafe and sessions may be missing.
-            self.incoming_resync = None;
-            self.request_incoming_resync(ResyncReason::InSyncViewsDiffered, now);
-        }
-    }
-
-    /// Completes an incoming resync after its sweep. Reports `ShardEvent::ResyncApplied`, or requests another
-    /// resync if sessions were dropped for lack of capacity.
-    fn finish_incoming_resync(&mut self, view_digest: u64, now: Now, channel: &mut dyn ShardChannel) {
-        let (Some(resync), peer) = (self.incoming_resync.take(), self.peer) else { return };
-        if self.sessions_dropped_table_full > 0 {
-            return self.request_incoming_resync(ResyncReason::CapacityRestored, now);
-        }
-        self.pending_resync_request = None;
-        let Some(link) = self.link_number else { return };
-        if std::mem::take(&mut self.table_full_reported) {
-            channel.emit_event(ShardEvent::CapacityRestored { peer, link });
-        }
-        channel.emit_event(ShardEvent::ResyncApplied {
-            peer,
-            link,
-            number: resync.resync_number,
-            view_digest,
-        });
     }
 }
 

@@ -51,8 +51,11 @@ impl ShardReplicator {
     /// recently updated. Does nothing if the peer's link is down.
     pub(super) fn begin_resync(&mut self, peer: PeerIndex, resync_number: u64, now: Now) {
         let recent_start = self.change_log_head_history.recent_changes_start_seq(now);
-        if let Some(peer_state) = self.peer_mut(peer).filter(|peer_state| peer_state.link_number.is_some()) {
+        let Some(peer_state) = self.peer_mut(peer) else { return };
+        peer_state.last_outgoing_resync_number = resync_number;
+        if peer_state.link_number.is_some() {
             peer_state.needs_resync = true;
+            peer_state.outgoing_resync_request = None;
             peer_state.open_batch_completed_resync_number = None;
             peer_state.outgoing_resync = Some(OutgoingResync {
                 resync_number,
@@ -334,7 +337,7 @@ impl PeerReplication {
         if let Some(resync) = &mut self.outgoing_resync {
             resync.cluster_view_digest_at_start = None;
         }
-        if let Some(resync) = &mut self.incoming_resync {
+        for resync in self.incoming_resync.iter_mut().chain(&mut self.resync_being_swept) {
             resync.cluster_views_matched = false;
         }
     }

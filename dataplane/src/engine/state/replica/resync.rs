@@ -110,6 +110,11 @@ impl ShardState {
         self.replication.note_resync_start(peer, generation);
     }
 
+    /// Returns the number of sessions that `peer` has sent. A session counts once in each mark-and-sweep generation.
+    pub fn sessions_marked_by(&self, peer: PeerIndex) -> u64 {
+        self.replication.sessions_marked_by(peer)
+    }
+
     /// Runs mark-and-sweep after a resync from `peer`, over the sessions that the peer owns in up to
     /// `scan_max` slots from `cursor`. `first_generation` is the first mark-and-sweep generation of the
     /// peer's current incarnation, and `resync_generation` is the generation of this resync. Returns the next

@@ -497,6 +497,7 @@ impl TestCluster {
                 self.send_feedback(node_index, peer, ReceiverFeedback::CapacityRestored)
             }
             ShardEvent::Stalled { .. }
+            | ShardEvent::ResyncProgress { .. }
             | ShardEvent::ResyncApplied { .. }
             | ShardEvent::ResyncAcked { .. } => {}
         }

@@ -207,3 +207,25 @@ fn restarted_peer_gets_full_resync() {
     cluster.run_until("all cleared", |cluster| cluster.flows(0).is_empty() && cluster.flows(1).is_empty());
     assert_eq!(resync_count(&cluster, 0, 1, ResyncReason::Joined), 2);
 }
+
+/// Release 0.7.0 begins another resync right after the end of a long one. Fails if that cancels the sweep.
+#[test]
+fn next_resync_does_not_cancel_sweep() {
+    let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);
+    let link = cluster.peer_status(1, 0).link_number.unwrap();
+    let view_digest =
+        cluster.nodes[1].workers[0].engine.shard_state.cluster_view().unwrap().owner_candidates_digest();
+    let sent_at = cluster.nodes[0].now(cluster.now_ms);
+    cluster.nodes[1].send_to_all_shards(|| {
+        let items = vec![
+            ReceivedBatchItem::ResyncBegin { number: 100, view_digest },
+            ReceivedBatchItem::ResyncEnd { number: 100, view_digest },
+            ReceivedBatchItem::ResyncBegin { number: 101, view_digest },
+        ];
+        ShardMessage::Items { peer: PeerIndex(0), link, stream: 0, number: 0, sent_at, items }
+    });
+    cluster.run_for_ms(10);
+    assert!(
+        cluster.nodes[1].events.iter().any(|it| matches!(it, ShardEvent::ResyncApplied { number: 100, .. }))
+    );
+}
