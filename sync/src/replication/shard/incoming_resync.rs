@@ -6,7 +6,7 @@ use tidegate_dataplane::engine::ShardState;
 use tidegate_dataplane::time::Now;
 
 /// Number of table slots swept per run for each peer.
-const RESYNC_SWEEP_SLOTS_PER_EXCHANGE: u32 = 4096;
+const RESYNC_SWEEP_SLOTS_PER_EXCHANGE: u32 = 16_384;
 const PROGRESS_INTERVAL_MS: u64 = 100;
 
 impl ShardReplicator {
