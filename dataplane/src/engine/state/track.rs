@@ -110,8 +110,10 @@ impl Tracker<'_> {
         }
         let flags = cold.tracking_by_direction.map(|f| f.tcp_tracking_flags);
         let seq_advanced = cold.tracking_by_direction[direction].seq_max != previous_seq_max;
-        let is_unverified: bool = observation == TrackingResult::Learned
-            && cold.tcp_last_seen_locally_ms[direction] != now.wrapping_ms_u32().max(1);
+        // A node that claims a direction has reported that. Repeating the claim for a segment that may be forged
+        // would make the connection's current node relearn its window.
+        let is_unverified: bool =
+            observation == TrackingResult::Learned && cold.tcp_last_seen_locally_ms == [0; 2];
         if self.sessions.fastpath_shard().is_offloaded(slot) {
             // Remove the session from the fast path after a segment that does not fit the window, because the
             // other direction may have moved too. Also remove it if the sequence number of a SYN or FIN may

@@ -196,3 +196,16 @@ fn peer_traffic_counts_only_during_local_silence() {
         assert_eq!(drop_reason(c.node(1).verdict(OUT, forged())), DropReason::TcpOutOfWindow);
     }
 }
+
+// Fails if a forged segment makes a node repeat its claim to a direction, which suspends its peers' window checks.
+#[test]
+fn forged_segment_renews_no_claim() {
+    let mut c = EngineCluster::new(2);
+    c.node(1).connect(4000, 80);
+    c.replicate();
+    c.node(2).verdict(OUT, tcp(true, 4000, 80, ACK, 1001, 5001, 10));
+    c.wait_ms(10);
+    let logged = c.node(2).engine.shard_state.counters().replication.logged;
+    c.node(2).verdict(OUT, forged_segment());
+    assert_eq!(c.node(2).engine.shard_state.counters().replication.logged, logged);
+}
