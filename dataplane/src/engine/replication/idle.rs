@@ -41,6 +41,8 @@ pub(in crate::engine) enum SessionUpdateReason {
     RefreshOverdue,
     /// The session has gone idle, and its last packets have not been reported to peers.
     WentIdle,
+    /// A refresh is due under the timeout of aggressive ageing. It shares the rate limit of `WentIdle`.
+    TimeoutShortened,
 }
 
 impl Replication {
@@ -61,9 +63,14 @@ impl Replication {
         if unsent_ms > refresh_ms as i32 {
             return Some(SessionUpdateReason::RefreshOverdue);
         }
-        let went_idle = unsent_ms > 0
-            && may_send_idle
-            && hot.idle_ms(now.wrapping_ms_u32()) >= r.send_update_after_idle_ms
+        if unsent_ms <= 0 || !may_send_idle {
+            return None;
+        }
+        // Otherwise, a session in use could look expired to the node that takes over, which may then displace it.
+        if unsent_ms as u32 > sessions.expiry_times().effective_timeout_ms(hot.timeout_class) / 4 {
+            return Some(SessionUpdateReason::TimeoutShortened);
+        }
+        let went_idle = hot.idle_ms(now.wrapping_ms_u32()) >= r.send_update_after_idle_ms
             && now.wrapping_ms_u32().wrapping_sub(sent_ms) >= IDLE_UPDATE_INTERVAL_MS;
         went_idle.then_some(SessionUpdateReason::WentIdle)
     }

@@ -69,7 +69,9 @@ impl ShardState {
                 now,
             ) {
                 Some(SessionUpdateReason::RefreshOverdue) => true,
-                Some(SessionUpdateReason::WentIdle) => self.sweep_cursor.take_idle_update_token(),
+                Some(SessionUpdateReason::WentIdle | SessionUpdateReason::TimeoutShortened) => {
+                    self.sweep_cursor.take_idle_update_token()
+                }
                 None => false,
             };
             if is_due

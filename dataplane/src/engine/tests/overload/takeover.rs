@@ -66,8 +66,9 @@ fn full_table_spares_connections_in_use() {
     ] {
         let (mut c, busy) = (ageing_cluster(3, ""), http_flow(OFFICE_HOST, REMOTE_SERVER, 0));
         c.node(3).open_flow(&busy).unwrap();
+        c.replicate();
         for _ in 0..busy_s * 10 {
-            c.wait_ms(100);
+            c.nodes.iter_mut().for_each(|lab| lab.wait_ms(100));
             assert!(c.node(via).forwards(&busy, ACK, 1001, 5001));
         }
         crash_last_node(&mut c);
@@ -95,4 +96,19 @@ fn resumed_orphan_counts_again() {
         c.wait_ms(2_000);
         assert!(c.nodes.iter_mut().all(|lab| lab.start_flow(&second).is_err()));
     }
+}
+
+// Fails if a burst is reported only at the pace of the normal timeout, so that a short pause looks like an expiry.
+#[test]
+fn pausing_connection_survives_crash() {
+    let (mut c, flow) = (ageing_cluster(2, ""), http_flow(OFFICE_HOST, REMOTE_SERVER, 0));
+    c.node(2).open_flow(&flow).unwrap();
+    for _ in 0..90 {
+        c.wait_ms(100);
+        assert!(c.node(2).forwards(&flow, ACK, 1001, 5001));
+    }
+    crash_last_node(&mut c);
+    c.wait_ms(5_000);
+    c.node(1).open_burst(|number| user_flow(proto::UDP, number));
+    assert!(c.node(1).forwards(&flow, ACK, 1001, 5001));
 }
