@@ -128,7 +128,7 @@ pub(crate) async fn receive_hello(
         let hello = Hello::decode(rest)?;
         validate_hello(shared, id, &hello).map_err(AcceptError::Refused)?;
         shared.peers.set_newest_supported_format(id, versions.newest_format());
-        check_duplicate_process(shared, id, &hello, connection).await.map_err(AcceptError::Refused)?;
+        check_duplicate_process(shared, id, &hello).await.map_err(AcceptError::Refused)?;
         Ok((version, hello))
     };
     let error = match validated.await {
@@ -244,13 +244,11 @@ fn validate_hello(shared: &Arc<SharedMemberState>, id: NodeId, hello: &Hello) ->
 
 /// Refuses the hello if another process with the same node ID is still connected and sending packets. Two
 /// processes with one identity (from a copied directory) would vote twice. A restarted process is admitted
-/// once the old connection closes or has been silent for [`DUPLICATE_PROCESS_CHECK_TIMEOUT`]. That wait ends early
-/// if the new process has taken over both the source address and the listening address of the old one.
+/// once the old connection closes or has been silent for [`DUPLICATE_PROCESS_CHECK_TIMEOUT`].
 async fn check_duplicate_process(
     shared: &Arc<SharedMemberState>,
     id: NodeId,
     hello: &Hello,
-    connection: &Connection,
 ) -> Result<(), HelloRefusal> {
     let Some(old) = shared.peers.inbound_connection(id).filter(|old| old.process_id != hello.process_id)
     else {
@@ -276,11 +274,6 @@ async fn check_duplicate_process(
                      join it as a new node"
                 ),
             ));
-        }
-        if connection.remote_address().ip() == old.connection.remote_address().ip()
-            && shared.peers.last_dialled_process(id) == Some(hello.process_id)
-        {
-            break;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

@@ -176,12 +176,6 @@ impl PeerTable {
         self.outbound_connection(to)
     }
 
-    /// Returns the ID of the process that last answered at one of the peer's addresses.
-    pub(crate) fn last_dialled_process(&self, id: NodeId) -> Option<[u8; 16]> {
-        let peer = self.outbound_peers().get(&id).cloned()?;
-        peer.last_received_hello().as_ref().map(|hello| hello.process_id)
-    }
-
     pub(crate) fn inbound_connection(&self, id: NodeId) -> Option<InboundConnection> {
         self.inbound_connections().get(&id).cloned()
     }
