@@ -59,15 +59,19 @@ impl Forwarder {
             state.activation.stamp,
             now.wrapping_ms_u32(),
         );
-        let step = if state.replication.is_enabled() {
-            let is_due = |slot, hot: &HotLine| hot.policy_stamp != stamp || state.needs_sweep(slot, hot, now);
-            state.sessions.sweep_slice_passing_slot_id(first_slot, slot_count, is_due, &mut found)
-        } else {
-            let is_due = |hot: &HotLine| {
-                let [local_expiry_ms, _] =
-                    expiries.get(usize::from(hot.timeout_class.0)).copied().unwrap_or_default();
-                (hot.idle_ms(now_ms) > local_expiry_ms) | (hot.policy_stamp != stamp)
+        let is_due = |hot: &HotLine| {
+            let [local_expiry_ms, _] =
+                expiries.get(usize::from(hot.timeout_class.0)).copied().unwrap_or_default();
+            (hot.idle_ms(now_ms) > local_expiry_ms) | (hot.policy_stamp != stamp)
+        };
+        let step = if let Some(synced_ms) = state.replication.synced_last_seen_ms() {
+            // Most sessions are neither expired nor newly active, and must not cost a call.
+            let needs_work = |slot: SlotId, hot: &HotLine| {
+                (is_due(hot) | (synced_ms[slot.0 as usize] != hot.last_seen_ms))
+                    && (hot.policy_stamp != stamp || state.needs_sweep(slot, hot, now))
             };
+            state.sessions.sweep_slice_passing_slot_id(first_slot, slot_count, needs_work, &mut found)
+        } else {
             state.sessions.sweep_slice(first_slot, slot_count, is_due, &mut found)
         };
         let scanned = first_slot..first_slot + step.slots_visited;

@@ -46,6 +46,11 @@ pub(in crate::engine) enum SessionUpdateReason {
 }
 
 impl Replication {
+    /// Returns, per slot, the last-seen time that peers know, or `None` without replication.
+    pub(in crate::engine) fn synced_last_seen_ms(&self) -> Option<&[u32]> {
+        self.active.as_ref().map(|active| active.session_meta.synced_last_seen_ms())
+    }
+
     /// Returns the reason to send an update for the session now, or `None` if no update is due.
     /// `may_send_idle` is false while the rate limit on updates for idle sessions is exhausted.
     pub(in crate::engine) fn due_session_update_reason(
