@@ -23,38 +23,28 @@ INSTALL := cluster-tests/setup-packages.sh
 # of the dependencies and recompile them.
 WORKSPACE := --locked --workspace --target-dir target
 BUILD := $(CARGO) build $(WORKSPACE) --bin tidegate --bin tidegate-lab
-CLIPPY_AS_COMPILER := RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__
 ROOTLESS_TEST := $(CARGO) test $(WORKSPACE) --features tidegate-test-macros/tools
 CARGO_TESTS := $(CARGO) test $(WORKSPACE) --features tidegate-test-macros/root
-TEST := $(RUN_TESTS) $(LINTS) $(CARGO_TESTS)
+TEST := $(RUN_TESTS) $(CARGO_TESTS)
 # Fails if a test filter of the given make targets selects no test.
-CHECK_SELECTION := $(LINTS) .ci/test-selection.py
+CHECK_SELECTION := .ci/test-selection.py
 ROOTLESS_TESTS := --lib --bins --test cli --test net --test tunnel --test third_party_clients --test aioquic --test interface
 KERNEL_TESTS := --test mirror --test program --test fastpath --test interface_types --test veth --test virtual_addresses
-# `make test` runs the lab tests that match these filters: real traffic for each feature in the README, and the
-# simulations. `make test-rest` skips exactly the same filters.
-FEATURES := cluster_formation::three_members cluster_policy::policy_commands cluster_commit_confirm:: \
-  cluster_quorum::witnessed_pair policy::j1_ session_ttl::f5_ tcp_tracking::j7_sequence_check fail_closed::killed_daemon \
-  repl_takeover::multipath ha_pair::connections_survive nat::nat_connections_survive overload::busy_host \
-  overload::syn_challenge fastpath::new_policy ftp::j12_transfer_survives wireguard::site_to_site \
-  tunnel_gateway::download_survives jumbo::downloads_survive namespaces::dhcp import_differential::ufw_style status_page::page \
-  tc_mode::default_veth
-FEATURES_SERIAL := simulation::ageing_ simulation::first_seeds flood::j23_flood
-# `make test-tc` repeats these lab tests in TC mode.
-FEATURES_TC := fail_closed::dataplane_forwards fail_closed::killed_daemon fastpath::new_policy fastpath::fastpath_stops \
-  nat::nat_connections_survive ha_pair::connections_survive repl_takeover::multipath asymmetric_routing:: \
-  wireguard_node::virtual_service
-# These tests check the lab itself, so a failure does not indicate a bug in the product.
-LAB_ITSELF := lab_itself:: lab_chaos:: lab_routing::
-LAB_ITSELF_SERIAL := bench_connections:: bench_frames:: raw_endpoints::
-# These tests take too long for every change. `make test-slow` runs them, and so does .ci/weekly.
-SLOW_SERIAL := _passes_200_seeds drills::quick_drills ecmp::drills_ ecmp::traffic_survives_faults_with_frr \
-  flood::oscillating fragment_torture:: million_sessions::
 # Jumbo frames need Linux 6.6, which is newer than the kernel of Debian 12.
 KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo yes)
-SKIP_JUMBO_UNIT := $(if $(KERNEL_IS_OLD),-- --skip mtu_above_buffer_size_is_served)
-SKIP_JUMBO_LAB := $(if $(KERNEL_IS_OLD),--skip jumbo:: --skip mtu_changes_are_followed)
-skip = $(addprefix --skip ,$(1))
+SKIP_JUMBO := $(if $(KERNEL_IS_OLD),--skip jumbo::)
+# Most tests wait for timers, so more threads than CPUs finish sooner.
+WAITING_TEST_THREADS := 8
+LAB_THREADS ?= 4
+# An empty value disables the reruns of failed lab tests.
+FAILED_FIRST := rerun
+LAB_TEST = $(if $(FAILED_FIRST),$(subst run-test.sh,rerun-failed.sh,$(TEST)),$(TEST))
+# The targets select tests by module: see docs/internals/testing.md#where-a-test-belongs.
+PARALLEL_LAB_TEST = $(LAB_TEST) --test lab -- --test-threads=$(LAB_THREADS) $(SKIP_JUMBO)
+SERIAL_LAB_TEST = $(LAB_TEST) --test serial $(1) -- --test-threads=1
+export TEST_TIMES := $(CURDIR)/target/test-times
+export TEST_REPEATS := $(CURDIR)/target/test-repeats
+LIST_REPEATS := cat "$(TEST_REPEATS)" 2>/dev/null || echo "no test was repeated"
 
 # Build helper tools without optimisation, because they only run for a few seconds.
 QUICKLY_BUILT := CARGO_PROFILE_RELEASE_OPT_LEVEL=0 CARGO_PROFILE_RELEASE_LTO=off \
@@ -65,13 +55,183 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test bench lint rustdoc \
-  lint-quick fuzz clean test-crates test-kernel test-tc test-slow check-machine-demo check-machine-test
+  lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test
+.DEFAULT_GOAL := help
 
-help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-20s %s\n", $$1, $$2}'
+##@ Everyday
+
+demo: check-machine-demo quick-build ## demonstrate policy, failover and aggressive ageing on real traffic
+	@$(INSTALL) $(DEMO_PACKAGES)
+	$(SUDO) target/debug/tidegate-lab demo
+
+build: setup-build ## build both binaries in target/release
+	$(BUILD) --release
+
+check: setup-rust setup-python ## run the quick checks: formatting, Clippy and all tests that do not need root
+	$(CARGO) fmt --all --check
+	RUSTC_WORKSPACE_WRAPPER="$(CURDIR)/.ci/clippy-as-rustc" $(ROOTLESS_TEST) --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
+
+# cluster-tests/run-test.sh counts the test programs in this file to report progress.
+test-crates test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
+test: check-machine-test test-build test-crates test-features ## run the unit tests, the simulations, and real traffic for each feature
+	@$(LIST_REPEATS)
+	@echo "all tests passed; \`make test-rest\` runs the longer tests"
+
+lint: lint-quick rustdoc ## check formatting, documentation references, dependencies, scripts, module cycles and Clippy warnings
+	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
+
+compose: ## start a cluster with test traffic in containers (needs Docker with Compose)
+	deploy/compose/up.sh
+
+##@ More tests
+
+test-rest: check-machine-test test-kernel test-lab-rest test-tc test-injected-bugs ## run the required tests that `make test` omits
+	$(CHECK_SELECTION)
+	@$(LIST_REPEATS)
+	@echo "all remaining tests passed"
+
+test-unit: test-crates test-kernel ## run the tests of the pure crates and the daemon
+
+test-lab: test-features test-lab-rest test-slow ## run all lab tests, which send real traffic through network namespaces
+
+test-slow: setup quick-build ## run the tests that take too long for every change
+	$(SERIAL_LAB_TEST) slow::
+	@$(LIST_REPEATS)
+
+test-tc: export TIDEGATE_TC := 1
+test-tc: setup-build quick-build ## repeat the model tests of the fast path and the main lab tests in TC mode
+	$(TEST) --test fastpath
+	$(PARALLEL_LAB_TEST) both_hooks::
+
+test-injected-bugs: setup-build ## check that the simulations detect every injected bug
+	$(TEST) --test injected_bugs
+
+# The test programs stay in the quick build, with its assertions, and start these binaries.
+test-release soak: export TIDEGATE_BIN := $(CURDIR)/target/release/tidegate
+test-release soak: export TIDEGATE_LAB_BIN := $(CURDIR)/target/release/tidegate-lab
+test-release: check-machine-test build test test-rest test-slow ## run `make test`, `make test-rest` and `make test-slow` on the release build
+	$(TEST) --test lab -- --ignored release_build::
+
+test-all: test test-rest test-slow ## run `make test`, `make test-rest`, `make test-slow` and the tests of the lab itself
+	$(TEST) --test lab --test serial -- --test-threads=1 lab_itself::
+
+test-summary: ## list the slowest tests and every repeat since the last `make test` began
+	@echo "the slowest tests in target/test-times, in seconds:"; sort -rn "$(TEST_TIMES)" | sed -n 1,10p
+	@$(LIST_REPEATS)
+
+test-browser: PACKAGES += chromium
+test-browser: setup-build ## test the HTML drill report in Chromium
+	$(TEST) --test report_in_a_browser -- --ignored
+
+test-deb: PACKAGES += debootstrap systemd-container
+test-deb: deb ## install, run, remove and purge the package in a systemd container
+	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_*.deb
+
+upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
+	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
+	$(CHECK_SELECTION) $@
+	TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored two_releases::
+
+compose-test: quick-build ## start the Compose cluster, and run its tour from the manual
+	deploy/compose/test.sh
+
+alerts: $(PROMTOOL) ## check and test the Prometheus alert rules
+	$(PROMTOOL) check rules deploy/prometheus/alerts.yml
+	$(PROMTOOL) test rules deploy/prometheus/alerts_test.yml
+
+##@ Simulations, faults and benchmarks
+
+SEEDS ?= 200
+sim: quick-build ## run the cluster, session and redundancy group simulations with SEEDS=n seeds each
+	target/debug/tidegate-lab sim --seeds $(SEEDS)
+	target/debug/tidegate-lab sim --sessions --seeds $(SEEDS)
+	target/debug/tidegate-lab sim --groups --seeds $(SEEDS)
+	TIDEGATE_SITE_SEEDS=2000 $(CARGO) test $(WORKSPACE) --lib -- generated_sites
+
+drill: setup build ## run every drill with traffic, on ECMP nodes and then on a pair, and write target/drill/summary.json
+	$(SUDO) target/release/tidegate-lab drill --ecmp
+	$(SUDO) target/release/tidegate-lab drill
+
+drill-controls: build ## run the drills with faults that exceed their guarantees; every drill must fail
+	$(SUDO) target/release/tidegate-lab drill --controls
+
+MINUTES ?= 30
+chaos: setup build ## inject random faults into a pair with all features, and then into three ECMP nodes, for MINUTES=n each
+	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES)
+	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES) --ecmp bird
+
+soak: export TIDEGATE_LONG := 1
+soak: export TIDEGATE_IMPORT_SEEDS := 200
+soak: FAILED_FIRST :=
+soak: LAB_THREADS := 1
+soak: PACKAGES += chromium
+soak: build test-all test-browser ## run the long version of every test on the release build, then chaos tests (several hours)
+	$(TEST) --lib --test lab -- --test-threads=1 --ignored ::soak::
+	$(MAKE) chaos MINUTES=10
+	$(SUDO) target/release/tidegate-lab chaos --asymmetric
+	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
+
+# A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
+# frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
+vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
+vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
+	$(SUDO) cluster-tests/vm/test.sh
+	$(CHECK_SELECTION) $@
+	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip linux_6_3::
+
+fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect the injected bugs
+	cluster-tests/fuzz/run.sh 60
+	cluster-tests/fuzz/injected-bugs.sh
+
+# The benchmarks also need the programs that Tidegate is compared with.
+bench: PACKAGES += $(BENCH_PACKAGES)
+bench: build ## benchmark against comparable software, print a table and write target/bench/report.json
+	$(SUDO) target/release/tidegate-lab bench
+
+##@ Building and maintenance
 
 setup: setup-build setup-python ## install everything that the build and the tests need
 	@SUDO="$(SUDO)" cluster-tests/setup-tools.sh
+
+quick-build: setup-rust ## build both binaries in target/debug, for the demo and the tests
+	$(BUILD)
+
+test-build: setup-build setup-python ## compile everything that `make test` runs
+	@mkdir -p target; rm -f "$(TEST_TIMES)" "$(TEST_REPEATS)"; began=$$(date +%s); set -o pipefail; \
+	$(BUILD) && \
+	$(TEST) --no-run $(ROOTLESS_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
+	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
+	$(CHECK_SELECTION) test
+
+deb: build ## build a Debian package in target/debian
+	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
+	@mkdir -p target/completions
+	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
+	@mkdir -p target/schemas && target/release/tidegate schema api >target/schemas/openapi.json
+	@for s in policy node; do target/release/tidegate schema $$s >target/schemas/$$s.schema.json || exit; done
+	@rm -rf target/man && target/release/tidegate man-pages target/man && gzip -9n target/man/*.1
+	$(CARGO) deb --locked --no-build --strip --compress-system --quiet --package tidegate
+
+snapshots: setup ## regenerate the reference pages, and add new commands, keys, metrics and messages to the interface snapshots
+	TIDEGATE_RECORD=1 $(CARGO_TESTS) --lib --test interface -- snapshot
+
+rustdoc: setup-rust ## build the Rust documentation in target/doc, with private items and with warnings denied
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items --keep-going
+
+advisories: setup-build ## check the dependencies for security advisories (.ci/weekly runs this)
+	@$(CARGO) deny --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deny
+	$(CARGO) deny --locked check advisories
+
+compose-down: ## remove the Compose cluster and its volumes
+	deploy/compose/down.sh
+
+clean: ## remove the build output
+	$(CARGO) clean
+
+help: ## list the targets
+	@awk -F ':.*## ' '/^##@/ {print gap substr($$0, 5) ":"; gap = "\n"} /^[a-z-]+:.*## / {printf "  make %-20s %s\n", $$1, $$2}' Makefile
+
+# The remaining targets are steps of those above.
 
 setup-rust:
 	@command -v $(CARGO) >/dev/null || { echo "Rust is missing: install it from rustup.rs, then run make again" >&2; exit 1; }
@@ -93,33 +253,6 @@ check-machine-demo:
 check-machine-test:
 	@cluster-tests/check-machine.sh 8000
 
-quick-build: setup-rust ## build both binaries in target/debug, for the demo and the tests
-	$(LINTS) $(BUILD)
-
-build: setup-build ## build both binaries in target/release
-	$(BUILD) --release
-
-deb: build ## build a Debian package in target/debian
-	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
-	@mkdir -p target/completions
-	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
-	@mkdir -p target/schemas && target/release/tidegate schema api >target/schemas/openapi.json
-	@for s in policy node; do target/release/tidegate schema $$s >target/schemas/$$s.schema.json || exit; done
-	@rm -rf target/man && target/release/tidegate man-pages target/man && gzip -9n target/man/*.1
-	$(CARGO) deb --locked --no-build --strip --compress-system --quiet --package tidegate
-
-advisories: setup-build ## check the dependencies for security advisories (.ci/weekly runs this)
-	@$(CARGO) deny --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deny
-	$(CARGO) deny --locked check advisories
-
-test-deb: PACKAGES += debootstrap systemd-container
-test-deb: deb ## install, run, remove and purge the package in a systemd container
-	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_*.deb
-
-alerts: $(PROMTOOL) ## check and test the Prometheus alert rules
-	$(PROMTOOL) check rules deploy/prometheus/alerts.yml
-	$(PROMTOOL) test rules deploy/prometheus/alerts_test.yml
-
 GET_PROMETHEUS := apt-get -o APT::Sandbox::User=root -qq download prometheus
 # Extract only promtool, because installing Debian's package would start a server.
 target/promtool:
@@ -129,150 +262,20 @@ target/promtool:
 	@dpkg-deb --fsys-tarfile target/prometheus/prometheus_*.deb | tar -xO ./usr/bin/promtool >target/prometheus/promtool
 	@chmod 755 target/prometheus/promtool && mv target/prometheus/promtool $@ && rm -r target/prometheus
 
-demo: check-machine-demo quick-build ## demonstrate policy, failover and aggressive ageing on real traffic
-	@$(INSTALL) $(DEMO_PACKAGES)
-	$(SUDO) target/debug/tidegate-lab demo
-
-# Most of the slow tests wait for timers, so more threads than CPUs finish sooner.
-WAITING_TEST_THREADS := 8
-check: setup-rust setup-python ## run the quick checks: formatting, Clippy and all tests that do not need root
-	$(CARGO) fmt --all --check
-	$(CLIPPY_AS_COMPILER) $(ROOTLESS_TEST) --quiet $(ROOTLESS_TESTS) --test injected_bugs -- --test-threads=$(WAITING_TEST_THREADS)
-
-snapshots: setup ## regenerate the reference pages, and add new commands, keys, metrics and messages to the interface snapshots
-	TIDEGATE_RECORD=1 $(LINTS) $(CARGO_TESTS) --lib --test interface -- snapshot
-
-# Failed lab tests are rerun, and their first failure is recorded in this file. An empty value disables reruns.
-FAILED_FIRST := $(CURDIR)/target/test-failed-first
-# An idle cluster of the quick build uses up to half a CPU, and its daemons have priority over the tests.
-PARALLEL_LAB_TEST = TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test lab -- --test-threads=4 $(SKIP_JUMBO_LAB)
-SERIAL_LAB_TEST = TEST_AGAIN=$(FAILED_FIRST) $(TEST) --test serial $(1) -- --test-threads=1
-REPORT_RERUNS = [ ! -s "$(FAILED_FIRST)" ] || cat "$(FAILED_FIRST)"
-
-# cluster-tests/run-test.sh counts the test programs in this file to report progress.
-test-crates test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
-test: check-machine-test test-build test-crates test-features ## run the unit tests, the simulations, and real traffic for each feature
-	@$(REPORT_RERUNS)
-	@echo "all tests passed; \`make test-rest\` runs the longer tests"
-
-test-build: setup-build setup-python ## compile everything that `make test` runs
-	@mkdir -p target; rm -f $(FAILED_FIRST); began=$$(date +%s); set -o pipefail; \
-	$(LINTS) $(BUILD) && \
-	$(TEST) --no-run $(ROOTLESS_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
-	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
-	$(CHECK_SELECTION) test
-
-test-unit: test-crates test-kernel ## run the tests of the pure crates and the daemon
-
 test-crates: setup-build setup-python
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
 
 test-kernel: setup-build
-	$(TEST) $(KERNEL_TESTS) $(SKIP_JUMBO_UNIT)
+	$(TEST) $(KERNEL_TESTS) -- $(SKIP_JUMBO)
 
 test-features: setup-build quick-build
 	$(if $(KERNEL_IS_OLD),@echo "skipping the jumbo frame tests: they need Linux 6.6 or later")
-	$(PARALLEL_LAB_TEST) $(FEATURES)
-	$(SERIAL_LAB_TEST) $(FEATURES_SERIAL)
-
-test-rest: check-machine-test test-kernel test-lab-rest test-tc test-injected-bugs ## run the required tests that `make test` omits
-	$(CHECK_SELECTION)
-	@$(REPORT_RERUNS)
-	@echo "all remaining tests passed"
+	$(PARALLEL_LAB_TEST) smoke::
+	$(SERIAL_LAB_TEST) smoke::
 
 test-lab-rest: setup quick-build
-	$(PARALLEL_LAB_TEST) $(call skip,$(FEATURES) $(LAB_ITSELF))
-	$(call SERIAL_LAB_TEST,--test corrupted_fields) $(call skip,$(FEATURES_SERIAL) $(SLOW_SERIAL) $(LAB_ITSELF_SERIAL))
-
-test-slow: setup quick-build ## run the tests that take too long for every change
-	$(SERIAL_LAB_TEST) $(SLOW_SERIAL)
-
-test-lab: test-features test-lab-rest test-slow ## run all lab tests, which send real traffic through network namespaces
-
-test-tc: export TIDEGATE_TC := 1
-test-tc: setup-build quick-build ## repeat the model tests of the fast path and the main lab tests in TC mode
-	$(TEST) --test fastpath
-	$(PARALLEL_LAB_TEST) $(FEATURES_TC)
-
-test-injected-bugs: setup-build ## check that the simulations detect every injected bug
-	$(TEST) --test injected_bugs
-
-# The test programs stay in the quick build, with its assertions, and start these binaries.
-test-release soak: export TIDEGATE_BIN := $(CURDIR)/target/release/tidegate
-test-release soak: export TIDEGATE_LAB_BIN := $(CURDIR)/target/release/tidegate-lab
-test-release: check-machine-test build test test-rest test-slow ## run `make test`, `make test-rest` and `make test-slow` on the release build
-	$(TEST) --test lab -- --ignored full_lists
-
-test-all: test test-rest test-slow ## run `make test`, `make test-rest`, `make test-slow` and the tests of the lab itself
-	$(TEST) --test lab --test serial -- --test-threads=1 $(LAB_ITSELF) $(LAB_ITSELF_SERIAL)
-
-test-browser: PACKAGES += chromium
-test-browser: setup-build ## test the HTML drill report in Chromium
-	$(TEST) --test report_in_a_browser -- --ignored report_fits_phone
-
-upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
-	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
-	$(CHECK_SELECTION) $@
-	TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored members_of_two_releases
-
-compose: ## start a cluster with test traffic in containers (needs Docker with Compose)
-	deploy/compose/up.sh
-
-compose-down: ## remove the Compose cluster and its volumes
-	deploy/compose/down.sh
-
-compose-test: quick-build ## start the Compose cluster, and run its tour from the manual
-	deploy/compose/test.sh
-
-SEEDS ?= 200
-sim: quick-build ## run the cluster, session and redundancy group simulations with SEEDS=n seeds each
-	target/debug/tidegate-lab sim --seeds $(SEEDS)
-	target/debug/tidegate-lab sim --sessions --seeds $(SEEDS)
-	target/debug/tidegate-lab sim --groups --seeds $(SEEDS)
-	TIDEGATE_SITE_SEEDS=2000 $(CARGO) test $(WORKSPACE) --lib -- generated_sites
-
-drill: setup build ## run every drill with traffic, on ECMP nodes and then on a pair, and write target/drill/summary.json
-	$(SUDO) target/release/tidegate-lab drill --ecmp
-	$(SUDO) target/release/tidegate-lab drill
-
-drill-controls: build ## run the drills with faults that exceed their guarantees; every drill must fail
-	$(SUDO) target/release/tidegate-lab drill --controls
-
-MINUTES ?= 30
-chaos: setup build ## inject random faults into a pair with all features, and then into three ECMP nodes, for MINUTES=n each
-	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES)
-	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES) --ecmp bird
-
-soak: FAILED_FIRST :=
-soak: PACKAGES += chromium
-soak: build test-all test-browser ## run all tests on the release build without reruns, then the long tests: bit corruption, repeated policy changes and crashes, disk faults, an hour of tunnel traffic and thirty minutes of chaos testing
-	TIDEGATE_LONG=1 $(TEST) --lib -- store::
-	$(TEST) --lib -- --ignored random_faults_soak
-	$(TEST) --test lab -- --test-threads=1 --ignored cluster_disk:: answers_that_are_faster
-	TIDEGATE_LONG=1 $(TEST) --test lab --test serial -- --test-threads=1 cluster_ repl_ ecmp:: ha_pair flaps flood reload tunnel_soak tcp_model lists_follow
-	TIDEGATE_IMPORT_SEEDS=200 $(TEST) --test lab -- import_differential::generated
-	$(MAKE) chaos MINUTES=10
-	$(SUDO) target/release/tidegate-lab chaos --asymmetric
-	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
-
-# A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
-# frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
-vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
-vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
-	$(SUDO) cluster-tests/vm/test.sh
-	$(CHECK_SELECTION) $@
-	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(LINTS) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip takes_no_frames
-
-# The benchmarks also need the programs that Tidegate is compared with.
-bench: PACKAGES += $(BENCH_PACKAGES)
-bench: build ## benchmark against comparable software, print a table and write target/bench/report.json
-	$(SUDO) target/release/tidegate-lab bench
-
-lint: lint-quick rustdoc ## check formatting, documentation references, dependencies, scripts, module cycles and Clippy warnings
-	$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
-
-rustdoc: setup-rust ## build the Rust documentation in target/doc, with private items and with warnings denied
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items --keep-going
+	$(PARALLEL_LAB_TEST) --skip smoke:: --skip lab_itself::
+	$(call SERIAL_LAB_TEST,--test corrupted_fields) --skip smoke:: --skip slow:: --skip lab_itself::
 
 lint-quick: setup-rust
 	@$(INSTALL) shellcheck
@@ -285,10 +288,3 @@ lint-quick: setup-rust
 	@find . -name target -prune -o -name Cargo.lock -print | while read -r lock; do \
 	  $(CARGO) metadata --locked --format-version 1 --manifest-path "$${lock%lock}toml" >/dev/null || \
 	  { echo "$$lock does not resolve; update it with: cargo update --workspace --manifest-path $${lock%lock}toml" >&2; exit 1; }; done
-
-fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect the injected bugs
-	cluster-tests/fuzz/run.sh 60
-	cluster-tests/fuzz/injected-bugs.sh
-
-clean: ## remove the build output
-	$(CARGO) clean

@@ -16,6 +16,7 @@ pub mod demo;
 pub mod drills;
 pub mod ecmp;
 mod error;
+pub mod harness;
 pub mod lab;
 pub mod policies;
 pub mod simulate;

@@ -13,7 +13,7 @@ use tidegate_lab::bench::raw_afxdp::{self, RawPort};
 use tidegate_lab::lab::link::{self, LinkChange, LinkRequest};
 use tidegate_lab::lab::{self, Forwarder, Lab, LabSpec, Routing};
 use tidegate_lab::simulate::{self, SimKind};
-use tidegate_lab::sys::{StopFlag, read_file};
+use tidegate_lab::sys::{StallMonitor, StopFlag, read_file};
 use tidegate_lab::{LabError, chaos, demo, drills};
 
 /// Builds test labs: a client, a server and Tidegate nodes between them, in local network namespaces.
@@ -61,6 +61,9 @@ enum LabCommand {
         #[arg(long)]
         name: String,
     },
+    /// Wait for the end of standard input, and print the longest machine stall until then, in milliseconds.
+    #[command(hide = true)]
+    LongestStall,
     /// Print the names of the labs that are up.
     List,
     /// Forward between two interfaces with `afxdp` alone, as a baseline for benchmarks.
@@ -290,6 +293,11 @@ fn main() -> ExitCode {
                 None => simulate::run_seeds(simulate::SimOptions { first_seed, seed_count, kind }),
             };
             return if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+        }
+        LabCommand::LongestStall => {
+            let monitor = StallMonitor::start();
+            drop(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
+            print_line(&monitor.longest().as_millis().to_string())
         }
         LabCommand::List => lab::list().iter().try_for_each(|name| print_line(name)),
     };

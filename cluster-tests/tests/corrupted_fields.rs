@@ -18,7 +18,7 @@ use tidegate_cli::DaemonEntryPoints;
 use tidegate_daemon::{find_startup_errors, pause_parent, run_with_test_routes};
 use tidegate_dataplane::injected_bug::CAN_INJECT;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
-use tidegate_lab::sys::{StallMonitor, StopFlag};
+use tidegate_lab::sys::StopFlag;
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use common::fill::create_udp_sessions;
@@ -53,8 +53,7 @@ fn main() -> ExitCode {
     }
     let trial = |name: &str, run_test: fn()| {
         let test = Trial::test(name, move || {
-            let _stall_monitor = StallMonitor::report_on_panic();
-            run_test();
+            tidegate_lab::harness::run_lab_test(run_test, false);
             Ok(())
         });
         match tidegate_test_macros::runs_root_tests!() && CAN_INJECT {

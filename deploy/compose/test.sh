@@ -5,10 +5,6 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 . deploy/compose/engine.sh
 
-if ! docker version >/dev/null 2>&1; then
-    echo "compose test skipped: cannot connect to Docker"
-    exit 0
-fi
 [ -x target/debug/tidegate ] || fail "target/debug/tidegate is missing: run \`make compose-test\`"
 
 export COMPOSE_PROJECT_NAME=tg-compose-test TIDEGATE_IMAGE=tg-compose-test TIDEGATE_BUILD=binary TIDEGATE_BINARY_DIRECTORY=target/debug

@@ -24,13 +24,19 @@ pub fn root_test(_: TokenStream, function: TokenStream) -> TokenStream {
 }
 
 /// Marks a test that needs root and both binaries. If the test fails, it prints the longest machine stall.
+///
+/// `#[lab_test(repeat_after_stall)]` allows one more attempt after a long stall. Never use it for a simulation or for
+/// a test of denied traffic.
 #[proc_macro_attribute]
-pub fn lab_test(_: TokenStream, function: TokenStream) -> TokenStream {
+pub fn lab_test(option: TokenStream, function: TokenStream) -> TokenStream {
+    let may_repeat = option.to_string() == "repeat_after_stall";
+    assert!(may_repeat || option.is_empty(), "the only option is `repeat_after_stall`");
     let mut tokens: Vec<TokenTree> = function.into_iter().collect();
     if let Some(TokenTree::Group(body)) = tokens.last_mut() {
-        let mut statements: TokenStream =
-            parse_tokens("let _stalls = ::tidegate_lab::sys::StallMonitor::report_on_panic();");
-        statements.extend(body.stream());
+        let mut statements = parse_tokens("fn attempt()");
+        statements.extend([TokenTree::Group(body.clone())]);
+        statements
+            .extend(parse_tokens(&format!("::tidegate_lab::harness::run_lab_test(attempt, {may_repeat});")));
         let mut extended: Group = Group::new(Delimiter::Brace, statements);
         extended.set_span(body.span());
         *body = extended;

@@ -16,26 +16,25 @@ use tidegate_sim::{CoverageCounters, FailedSeed, SeedRun, groups, run, run_seed_
 
 /// The number of seeds within which each bug must be detected.
 const SEED_COUNT: &str = "200";
-/// Each injected bug, with the simulation that must detect it and a part of the violation that it must report.
-const INJECTED_BUGS: [(&str, InjectedBug, &str); 15] = [
-    ("members", InjectedBug::AckBeforeFsync, "but the node had acknowledged entries"),
-    ("members", InjectedBug::VoteForgotten, "both lead in term"),
-    ("members", InjectedBug::MembershipAtAppend, "but Raft's are"),
-    ("sessions", InjectedBug::TcpStateOverwritten, "nodes disagree on the state"),
-    ("sessions", InjectedBug::TombstonesIgnored, "has ended: Cleared"),
-    ("sessions", InjectedBug::AgedByReplicas, "ms after a packet of it was forwarded"),
-    ("sessions", InjectedBug::ExpiredSessionRevived, "and holds it again"),
-    ("sessions", InjectedBug::StaleExpiryAccepted, "holds no session for it"),
-    ("sessions", InjectedBug::PeerCloseIgnored, "which both hosts have closed"),
-    ("sessions", InjectedBug::ForeignPortsAllocated, "a later session leaves with the same ends"),
-    ("sessions", InjectedBug::PortsAllocatedBeforeSync, "got a NAT port before its node was in sync"),
-    ("sessions", InjectedBug::PortQuarantineSkipped, "a later session leaves with the same ends"),
-    ("sessions", InjectedBug::UplinkNotReplicated, "nodes disagree on the uplink"),
-    ("sessions", InjectedBug::RepairSkipped, "nodes disagree on the existence"),
-    ("groups", InjectedBug::TakeoverWithoutProbe, "nobody hears anybody"),
+/// Each injected bug, with the simulation that must detect it, a part of the violation that it must report, and
+/// the seed to try first. An outdated seed only makes the test slower.
+const INJECTED_BUGS: [(&str, InjectedBug, &str, u64); 15] = [
+    ("members", InjectedBug::AckBeforeFsync, "but the node had acknowledged entries", 1),
+    ("members", InjectedBug::VoteForgotten, "both lead in term", 16),
+    ("members", InjectedBug::MembershipAtAppend, "but Raft's are", 1),
+    ("sessions", InjectedBug::TcpStateOverwritten, "nodes disagree on the state", 2),
+    ("sessions", InjectedBug::TombstonesIgnored, "has ended: Cleared", 11),
+    ("sessions", InjectedBug::AgedByReplicas, "ms after a packet of it was forwarded", 1),
+    ("sessions", InjectedBug::ExpiredSessionRevived, "and holds it again", 2),
+    ("sessions", InjectedBug::StaleExpiryAccepted, "holds no session for it", 3),
+    ("sessions", InjectedBug::PeerCloseIgnored, "which both hosts have closed", 16),
+    ("sessions", InjectedBug::ForeignPortsAllocated, "a later session leaves with the same ends", 23),
+    ("sessions", InjectedBug::PortsAllocatedBeforeSync, "got a NAT port before its node was in sync", 3),
+    ("sessions", InjectedBug::PortQuarantineSkipped, "a later session leaves with the same ends", 120),
+    ("sessions", InjectedBug::UplinkNotReplicated, "nodes disagree on the uplink", 21),
+    ("sessions", InjectedBug::RepairSkipped, "nodes disagree on the existence", 2),
+    ("groups", InjectedBug::TakeoverWithoutProbe, "nobody hears anybody", 1),
 ];
-/// Seeds that are tried first for bugs that few seeds detect. An outdated seed only makes the test slower.
-const LIKELY_SEEDS: [(InjectedBug, &str); 1] = [(InjectedBug::PortQuarantineSkipped, "120")];
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -74,11 +73,13 @@ fn main() -> ExitCode {
 }
 
 fn test_all_bugs() -> ExitCode {
-    let is_listed = |bug: &InjectedBug| INJECTED_BUGS.iter().any(|(_, listed, _)| listed == bug);
+    let is_listed = |bug: &InjectedBug| INJECTED_BUGS.iter().any(|(_, listed, ..)| listed == bug);
     assert!(InjectedBug::ALL.iter().all(is_listed), "add every bug to INJECTED_BUGS");
-    let test = |(simulation, bug, violation): (&'static str, InjectedBug, &'static str)| {
-        Trial::test(format!("{simulation}::{}", bug.name()), move || test_bug(simulation, bug, violation))
-            .with_ignored_flag(!CAN_INJECT)
+    let test = |(simulation, bug, violation, seed): (&'static str, InjectedBug, &'static str, u64)| {
+        Trial::test(format!("{simulation}::{}", bug.name()), move || {
+            test_bug(simulation, bug, violation, seed)
+        })
+        .with_ignored_flag(!CAN_INJECT)
     };
     // Each test already uses all CPUs.
     let arguments = Arguments { test_threads: Some(1), ..Arguments::from_args() };
@@ -87,13 +88,13 @@ fn test_all_bugs() -> ExitCode {
 
 /// Fails unless a seed reports `violation` with the bug, and passes without it. The search runs in a child
 /// process, because a process can never disable its bug.
-fn test_bug(simulation: &str, bug: InjectedBug, violation: &str) -> Result<(), Failed> {
+fn test_bug(simulation: &str, bug: InjectedBug, violation: &str, known_seed: u64) -> Result<(), Failed> {
     let program = std::env::current_exe()?;
-    let search = |first, count| {
+    let search = |first: &str, count: &str| {
         Command::new(&program).args([simulation, first, count, bug.name(), violation]).output()
     };
-    let output = match LIKELY_SEEDS.iter().find(|(it, _)| *it == bug).map(|(_, seed)| search(*seed, "1")) {
-        Some(Ok(output)) if output.status.success() => output,
+    let output = match search(&known_seed.to_string(), "1") {
+        Ok(output) if output.status.success() => output,
         _ => search("1", SEED_COUNT)?,
     };
     let report = String::from_utf8_lossy(&output.stdout);
@@ -101,6 +102,9 @@ fn test_bug(simulation: &str, bug: InjectedBug, violation: &str) -> Result<(), F
     let Some(seed) = seed.filter(|_| output.status.success()) else {
         return Err(format!("{report}{}", String::from_utf8_lossy(&output.stderr)).into());
     };
+    if seed != known_seed {
+        eprintln!("to skip the search, set the seed of {bug:?} in INJECTED_BUGS to {seed}");
+    }
     let without_bug = match simulation {
         "members" => run(seed).map(drop),
         "sessions" => sessions::run(seed).map(drop),

@@ -26,7 +26,8 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 /// A shell wrapper that raises the scheduling weight of its session (autogroup) above all others, and then
 /// executes its arguments. With autogrouping, the kernel divides CPU time between sessions first, and a
 /// mostly idle session can wait for seconds. Kernels without autogrouping do not have the file.
-const RAISE_PRIORITY_SCRIPT: &str = r#"{ echo -19 >/proc/self/autogroup; } 2>/dev/null; exec "$0" "$@""#;
+pub(crate) const RAISE_PRIORITY_SCRIPT: &str =
+    r#"{ echo -19 >/proc/self/autogroup; } 2>/dev/null; exec "$0" "$@""#;
 
 /// A daemon that this process started.
 #[derive(Debug)]
@@ -168,7 +169,7 @@ pub(super) fn stop_recorded_daemons(nodes: &[&NodePlan]) {
 
 /// Stops the processes. Signals all of them before waiting for any, so that cluster members shut down
 /// concurrently.
-pub(super) fn stop_all(processes: &[ProcessId]) {
+fn stop_all(processes: &[ProcessId]) {
     for process in processes {
         // A stopped process would not handle SIGTERM.
         process.signal(Signal::SIGCONT);

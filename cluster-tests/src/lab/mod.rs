@@ -21,6 +21,7 @@ mod tunnels;
 mod wireguard;
 mod wiring;
 
+pub(crate) use daemon::RAISE_PRIORITY_SCRIPT;
 pub use daemon::{Daemon, http_get};
 pub use describe::LabDescription;
 pub use directory::list;
@@ -186,12 +187,9 @@ impl Drop for Lab {
         if self.detached {
             return;
         }
-        let mut runs_daemons: Vec<Daemon> =
-            self.daemon_slots.iter_mut().filter_map(|slot| slot.get_mut().take()).collect();
-        daemon::stop_all(&runs_daemons.iter().map(Daemon::process).collect::<Vec<_>>());
-        for daemon in &mut runs_daemons {
-            // Reap the daemon. Callers that need the exit code stop it themselves.
-            let _ = daemon.terminate();
+        // A clean shutdown of a cluster takes seconds. Callers that need one stop the daemons themselves.
+        for mut daemon in self.daemon_slots.iter_mut().filter_map(|slot| slot.get_mut().take()) {
+            drop(daemon.kill());
         }
         if let Err(error) = remove(&self.plan) {
             eprintln!("tidegate-lab: {error}");

@@ -26,11 +26,10 @@ pub(super) fn remove(plan: &LabPlan) -> Result<Vec<String>, LabError> {
         let remaining_pids = netns.pids();
         if !remaining_pids.is_empty() {
             // Do not kill processes that the lab did not start. The namespace lives on without a name until
-            // they exit.
+            // they exit, and would keep its interfaces alive.
             eprintln!("tidegate-lab: still running in {}: process {remaining_pids:?}", netns.name());
+            remove_links(&netns);
         }
-        // Delete the interfaces explicitly, because remaining processes would keep them alive.
-        remove_links(&netns);
         netns.delete()?;
         removed.push(format!("namespace {}", netns.name()));
     }

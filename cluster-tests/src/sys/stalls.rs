@@ -14,17 +14,9 @@ pub struct StallMonitor {
     longest_us: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
-    reports_on_panic: bool,
 }
 
 impl StallMonitor {
-    /// Starts measuring, and prints the longest stall if the calling thread panics. `run-test.sh` looks for that line.
-    pub fn report_on_panic() -> StallMonitor {
-        let mut monitor: StallMonitor = StallMonitor::start();
-        monitor.reports_on_panic = true;
-        monitor
-    }
-
     /// Starts measuring.
     pub fn start() -> StallMonitor {
         let (longest_us, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
@@ -37,7 +29,7 @@ impl StallMonitor {
                 shared.fetch_max(stall.as_micros() as u64, Ordering::Relaxed);
             }
         });
-        StallMonitor { longest_us, stop, thread: Some(thread), reports_on_panic: false }
+        StallMonitor { longest_us, stop, thread: Some(thread) }
     }
 
     /// Returns the longest stall since the start or the last [`StallMonitor::reset`].
@@ -56,8 +48,5 @@ impl Drop for StallMonitor {
         self.stop.store(true, Ordering::Relaxed);
         // The thread cannot panic.
         let _ = self.thread.take().map(JoinHandle::join);
-        if self.reports_on_panic && std::thread::panicking() {
-            eprintln!("longest machine stall during this test: {} ms", self.longest().as_millis());
-        }
     }
 }

@@ -42,6 +42,9 @@ use tidegate_lab::traffic::{ChurnSpec, EchoStreams, NumberedFlow, probe_udp_flow
 /// can stall a process for seconds.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// An upper bound for tests that shorten the UDP timeout. `WAIT_TIMEOUT` would let them pass with the default.
+pub const HALF_DEFAULT_UDP_TIMEOUT_S: f64 = 30.0;
+
 /// Number of attempts for an unanswered datagram. `ATTEMPT_TIMEOUT` is the timeout per attempt.
 pub const MAX_ATTEMPTS: u32 = 30;
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -298,30 +301,6 @@ pub fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T
 /// Polls `condition` until it returns true. Panics after `WAIT_TIMEOUT`.
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     wait_for(description, || condition().then_some(()));
-}
-
-/// Keeps the only UDP session in use for longer than its 3 s idle timeout. Asserts that the session keeps its
-/// ID, and that it expires afterwards. Returns the time of the last use.
-pub fn assert_session_expires_when_idle(lab: &TestLab, mut send_traffic: impl FnMut()) -> Instant {
-    let session_id =
-        || lab.sessions(&["--protocol", "udp"]).unwrap().first().map(|found| found["id"].clone());
-    let (mut first_id, mut start, mut last_sent) = (None, now(), now());
-    while start.elapsed() < Duration::from_secs(4) {
-        let previous_sent = std::mem::replace(&mut last_sent, now());
-        send_traffic();
-        if previous_sent.elapsed() > Duration::from_millis(2500) {
-            // The machine stalled, so the session may legitimately have expired. Start again.
-            (first_id, start) = (None, last_sent);
-        }
-        let current_id = session_id();
-        if last_sent.elapsed() < Duration::from_millis(2500) {
-            assert!(current_id.is_some(), "the session went while in use");
-            assert_eq!(*first_id.get_or_insert(current_id.clone()), current_id, "still the same session");
-        }
-        sleep(Duration::from_millis(500));
-    }
-    wait_until("the session times out", || session_id().is_none());
-    last_sent
 }
 
 /// Sets the MTU of the link between the node and the server, and waits until the node reports it.

@@ -139,35 +139,6 @@ fn fill_until_store_fails(lab: &TestLab, member: LabMember<'_>, disk: &TestDisk)
     })
 }
 
-/// Fails if a failed disk sync is treated as successful, or if the node stays Raft leader, exits, stops
-/// forwarding or reports nothing. Also fails if the other members cannot continue, or if the store is damaged
-/// once the disk is repaired.
-#[lab_test]
-#[ignore = "slow, and needs loop devices: run `make soak`"]
-fn leader_with_failed_disk_steps_down_and_forwards() {
-    let lab = start_lab("gives-up", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
-    let member = lab.member(1);
-    let (disk, flow) = form_cluster_on_disk(&lab, member, TestDisk::mount_on_sparse_image);
-    let message = fill_until_store_fails(&lab, member, &disk);
-    assert!(message.contains("check the disk"), "{message}");
-    assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a failed disk ends forwarding");
-    let refused = apply_policy(member, &numbered_policy(9_000), &[])
-        .expect_err("a change through a node without a store");
-    assert_ne!(refused.code, Some(0), "{refused:?}");
-    let text = numbered_policy(9_001);
-    apply_policy_with_retry(lab.member(3), &text);
-    wait_enforced(lab.member(2), &text);
-    assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
-
-    member.terminate().unwrap();
-    disk.repair();
-    member.start(&StopFlag::default()).unwrap();
-    wait_converged(&lab);
-    wait_enforced(member, &text);
-    assert_eq!(cluster_view(member).unwrap()["node_id"], 1);
-    assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
-}
-
 /// Fails if a node with a full disk exits, stops forwarding, reports nothing or does not rejoin once space is
 /// free, or if the other members cannot continue.
 #[lab_test]
@@ -205,5 +176,39 @@ fn drain_and_block_survive_power_cut() {
         disk.cut_power(node);
         let state = (disk.mount_point.join("drained").exists(), list_blocks(node).len());
         assert_eq!(state, (is_drained, blocks), "after {command:?}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    /// Fails if a failed disk sync is treated as successful, or if the node stays Raft leader, exits, stops
+    /// forwarding or reports nothing. Also fails if the other members cannot continue, or if the store is damaged
+    /// once the disk is repaired.
+    #[lab_test]
+    #[ignore = "slow, and needs loop devices: run `make soak`"]
+    fn leader_with_failed_disk_steps_down_and_forwards() {
+        let lab =
+            start_lab("gives-up", |spec| (spec.nodes, spec.clustered, spec.capacity) = (3, false, 10_000));
+        let member = lab.member(1);
+        let (disk, flow) = form_cluster_on_disk(&lab, member, TestDisk::mount_on_sparse_image);
+        let message = fill_until_store_fails(&lab, member, &disk);
+        assert!(message.contains("check the disk"), "{message}");
+        assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a failed disk ends forwarding");
+        let refused = apply_policy(member, &numbered_policy(9_000), &[])
+            .expect_err("a change through a node without a store");
+        assert_ne!(refused.code, Some(0), "{refused:?}");
+        let text = numbered_policy(9_001);
+        apply_policy_with_retry(lab.member(3), &text);
+        wait_enforced(lab.member(2), &text);
+        assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
+
+        member.terminate().unwrap();
+        disk.repair();
+        member.start(&StopFlag::default()).unwrap();
+        wait_converged(&lab);
+        wait_enforced(member, &text);
+        assert_eq!(cluster_view(member).unwrap()["node_id"], 1);
+        assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
     }
 }

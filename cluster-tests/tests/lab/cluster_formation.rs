@@ -14,46 +14,6 @@ use crate::common::cluster::{
 };
 use crate::common::{WAIT_TIMEOUT, sleep, start_lab, wait_until};
 
-/// Fails if a member is unknown to another or does not vote, if a node does not forward or enforce the
-/// founding node's policy, or if the witness has a dataplane or accepts changes.
-#[lab_test]
-fn three_members_form_a_cluster() {
-    let three_nodes = start_cluster("three", 3, false, |_| ());
-    let witnessed_pair = start_cluster("two", 2, true, |_| ());
-    for lab in [&three_nodes, &witnessed_pair] {
-        for member in lab.members() {
-            let members = member.json(&["cluster", "members"]).unwrap();
-            let entries = members["members"].as_array().unwrap();
-            assert_eq!(entries.len(), 3, "{members}");
-            assert!(entries.iter().all(|entry| entry["votes"] == true), "{members}");
-        }
-        let address = lab.server_v4(7);
-        let _echo = UdpEcho::start(&lab.server(), address).unwrap();
-        for node in lab.plan().nodes.iter().map(|node| node.number) {
-            lab.route_via(node).unwrap();
-            assert_eq!(lab.count_answered_flows(address, 23_000..23_010), 10, "through node {node}");
-        }
-    }
-    let witness = cluster_view(witnessed_pair.member(WITNESS)).unwrap();
-    assert_eq!(
-        (&witness["role"], &witness["policy"]["enforced_revision"]),
-        (&"witness".into(), &serde_json::Value::Null)
-    );
-    assert_eq!(
-        witnessed_pair
-            .member(WITNESS)
-            .json(&["port", "list"])
-            .map_or(0, |list| list.as_array().map_or(0, Vec::len)),
-        0
-    );
-    // The witness refuses changes and names the nodes to use instead.
-    let file = witnessed_pair.plan().nodes[0].policy_path.display().to_string();
-    for change in [&["cluster", "token", "create"][..], &["--yes", "policy", "apply", &file]] {
-        let output = witnessed_pair.member(WITNESS).tidegate(change).unwrap();
-        assert!(output.code != Some(0) && output.stderr.contains("node1 or node2"), "{output:?}");
-    }
-}
-
 /// Runs a `cluster join` that must fail, and returns its error output.
 fn join_error(member: LabMember<'_>, token: &str) -> String {
     let address = member.plan().cluster_address().unwrap();
@@ -220,4 +180,48 @@ fn removed_node_stops_forwarding_until_it_rejoins() {
     lab.member(3).spawn().unwrap();
     wait_non_member_state(lab.member(3), "removed");
     assert_nothing_forwarded("a node that was removed while it was dead forwards");
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if a member is unknown to another or does not vote, if a node does not forward or enforce the
+    /// founding node's policy, or if the witness has a dataplane or accepts changes.
+    #[lab_test]
+    fn three_members_form_a_cluster() {
+        let three_nodes = start_cluster("three", 3, false, |_| ());
+        let witnessed_pair = start_cluster("two", 2, true, |_| ());
+        for lab in [&three_nodes, &witnessed_pair] {
+            for member in lab.members() {
+                let members = member.json(&["cluster", "members"]).unwrap();
+                let entries = members["members"].as_array().unwrap();
+                assert_eq!(entries.len(), 3, "{members}");
+                assert!(entries.iter().all(|entry| entry["votes"] == true), "{members}");
+            }
+            let address = lab.server_v4(7);
+            let _echo = UdpEcho::start(&lab.server(), address).unwrap();
+            for node in lab.plan().nodes.iter().map(|node| node.number) {
+                lab.route_via(node).unwrap();
+                assert_eq!(lab.count_answered_flows(address, 23_000..23_010), 10, "through node {node}");
+            }
+        }
+        let witness = cluster_view(witnessed_pair.member(WITNESS)).unwrap();
+        assert_eq!(
+            (&witness["role"], &witness["policy"]["enforced_revision"]),
+            (&"witness".into(), &serde_json::Value::Null)
+        );
+        assert_eq!(
+            witnessed_pair
+                .member(WITNESS)
+                .json(&["port", "list"])
+                .map_or(0, |list| list.as_array().map_or(0, Vec::len)),
+            0
+        );
+        // The witness refuses changes and names the nodes to use instead.
+        let file = witnessed_pair.plan().nodes[0].policy_path.display().to_string();
+        for change in [&["cluster", "token", "create"][..], &["--yes", "policy", "apply", &file]] {
+            let output = witnessed_pair.member(WITNESS).tidegate(change).unwrap();
+            assert!(output.code != Some(0) && output.stderr.contains("node1 or node2"), "{output:?}");
+        }
+    }
 }

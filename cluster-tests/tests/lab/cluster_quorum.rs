@@ -27,31 +27,6 @@ fn assert_refuses_changes(member: LabMember<'_>) -> CommandFailure {
     refused
 }
 
-/// Fails if losing one of three members blocks changes, if a node without quorum stops forwarding or accepts
-/// a change, or if quorum does not return with the other members.
-#[lab_test]
-fn witnessed_pair_survives_any_single_failure() {
-    let lab = start_cluster("any", 2, true, |_| ());
-    for (number, victim) in [1, 2, WITNESS].into_iter().enumerate() {
-        lab.member(victim).kill().unwrap();
-        let survivor = lab.member(if victim == 1 { 2 } else { 1 });
-        apply_policy_with_retry(survivor, &numbered_policy(number));
-        assert!(probe_forwarding(&lab, survivor.number()), "{victim} is dead");
-        lab.member(victim).start(&StopFlag::default()).unwrap();
-        wait_converged(&lab);
-    }
-    lab.member(2).kill().unwrap();
-    lab.member(WITNESS).kill().unwrap();
-    let committed_sha256 = cluster_view(lab.member(1)).unwrap()["policy"]["enforced_sha256"].clone();
-    assert_refuses_changes(lab.member(1));
-    assert!(probe_forwarding(&lab, 1), "without a quorum the last agreed policy is in force");
-    assert_eq!(cluster_view(lab.member(1)).unwrap()["policy"]["enforced_sha256"], committed_sha256);
-    lab.member(WITNESS).start(&StopFlag::default()).unwrap();
-    apply_policy_with_retry(lab.member(1), &numbered_policy(3));
-    lab.member(2).start(&StopFlag::default()).unwrap();
-    wait_converged(&lab);
-}
-
 /// Fails if losing a pair's non-voter blocks changes, if losing its voter does not, if `recover` does not
 /// restore changes, or if the old voter forwards or does not report being fenced when it returns.
 #[lab_test]
@@ -146,4 +121,33 @@ fn node_without_any_policy_denies_traffic() {
         member.wait_ready(&StopFlag::default()).unwrap();
     }
     assert!(probe_forwarding(&lab, 1) && probe_forwarding(&lab, 2));
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if losing one of three members blocks changes, if a node without quorum stops forwarding or accepts
+    /// a change, or if quorum does not return with the other members.
+    #[lab_test]
+    fn witnessed_pair_survives_any_single_failure() {
+        let lab = start_cluster("any", 2, true, |_| ());
+        for (number, victim) in [1, 2, WITNESS].into_iter().enumerate() {
+            lab.member(victim).kill().unwrap();
+            let survivor = lab.member(if victim == 1 { 2 } else { 1 });
+            apply_policy_with_retry(survivor, &numbered_policy(number));
+            assert!(probe_forwarding(&lab, survivor.number()), "{victim} is dead");
+            lab.member(victim).start(&StopFlag::default()).unwrap();
+            wait_converged(&lab);
+        }
+        lab.member(2).kill().unwrap();
+        lab.member(WITNESS).kill().unwrap();
+        let committed_sha256 = cluster_view(lab.member(1)).unwrap()["policy"]["enforced_sha256"].clone();
+        assert_refuses_changes(lab.member(1));
+        assert!(probe_forwarding(&lab, 1), "without a quorum the last agreed policy is in force");
+        assert_eq!(cluster_view(lab.member(1)).unwrap()["policy"]["enforced_sha256"], committed_sha256);
+        lab.member(WITNESS).start(&StopFlag::default()).unwrap();
+        apply_policy_with_retry(lab.member(1), &numbered_policy(3));
+        lab.member(2).start(&StopFlag::default()).unwrap();
+        wait_converged(&lab);
+    }
 }

@@ -10,93 +10,6 @@ use crate::common::{
     TestLab, WAIT_TIMEOUT, kernel_forwarded_packets, parse_ip, sleep, start_lab, wait_until,
 };
 
-/// Fails if the kernel forwards any transit packet, as shown by its forwarding counters, or if the node
-/// leaves the forwarding sysctls on.
-#[lab_test]
-fn dataplane_forwards_and_kernel_does_not() {
-    let lab = start_lab("plane", |_| ());
-    let node = lab.node();
-    for ifname in ["all", "default", "outside", "inside"] {
-        for family in ["ipv4", "ipv6"] {
-            let key = format!("net/{family}/conf/{ifname}/forwarding");
-            // For IPv6, the per-interface setting only makes the kernel identify itself as a router.
-            let expected = if family == "ipv6" && ifname.ends_with("side") { "1" } else { "0" };
-            wait_until(&key, || node.sysctl(&key).unwrap() == expected);
-        }
-    }
-    let before = kernel_forwarded_packets(&node);
-    let received_before = total_rx_packets(&lab);
-    for server in [lab.server_v4(7), lab.server_v6(7)] {
-        let _echo = UdpEcho::start(&lab.server(), server).unwrap();
-        assert_eq!(lab.count_answered_flows(server, 20_000..20_200), 200, "{server}");
-        let source = if server.is_ipv4() { &lab.plan().client.ipv4 } else { &lab.plan().client.ipv6 };
-        let plan = ChurnSpec {
-            sources: vec![parse_ip(source)],
-            server: server.ip(),
-            ..lab.churn_spec(200, 8, 8000..8002)
-        };
-        let report = run_churn(&lab.client(), &lab.server(), &plan, &StopFlag::default()).unwrap();
-        assert_eq!(report.failed, 0, "{:?}", report.errors);
-    }
-    assert_eq!(kernel_forwarded_packets(&node), before, "the kernel forwarded something");
-    // 400 echoes of two datagrams each, and 400 connections of at least eight segments each.
-    wait_until("the ports have seen the traffic", || {
-        total_rx_packets(&lab) - received_before >= 400 * 2 + 400 * 8
-    });
-}
-
-/// Fails if the XDP program does not outlive the daemon, so that datagrams arrive once kernel forwarding is
-/// forced on. Also fails if the program drops ARP or ping for the node itself, or if the leftover program or
-/// socket breaks a restart.
-#[lab_test]
-fn killed_daemon_fails_closed_until_restart() {
-    let mut lab = start_lab("kill", |_| ());
-    let (client, server, node) = (lab.client(), lab.server(), lab.node());
-    let interval = Duration::from_millis(1);
-    let flows = [
-        lab.start_numbered_flow(lab.server_v4(4000), interval),
-        lab.start_numbered_flow(lab.server_v6(4000), interval),
-    ];
-    let to_client = (parse_ip(&lab.plan().client.ipv4), 4001).into();
-    let reverse_flow = NumberedFlow::start(&server, &client, to_client, interval).unwrap();
-    for flow in &flows {
-        assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "nothing arrives before the kill");
-    }
-
-    lab.daemon().unwrap().kill().unwrap();
-    let sequences_at_kill: Vec<u64> = flows.iter().map(NumberedFlow::next_sequence).collect();
-    let assert_nothing_arrived = |context: &str| {
-        for (flow, number) in flows.iter().zip(&sequences_at_kill) {
-            let first_sequence = flow.next_sequence();
-            wait_until("the sender goes on", || flow.next_sequence() > first_sequence + 500);
-            assert_eq!(
-                flow.received_since(*number),
-                0,
-                "sent after the process was reaped, arrived {context}"
-            );
-        }
-        assert_eq!(reverse_flow.received_count(), 0, "from the server, {context}");
-    };
-    sleep(Duration::from_millis(500));
-    assert_nothing_arrived("with kernel forwarding off");
-    remove_forward_chain(&node);
-    set_kernel_forwarding(&node, true).unwrap();
-    sleep(Duration::from_millis(500));
-    assert_nothing_arrived("with kernel forwarding forced on");
-    assert_node_answers_pings(&lab);
-    set_kernel_forwarding(&node, false).unwrap();
-
-    lab.restart_daemon(&StopFlag::default()).unwrap();
-    for flow in &flows {
-        assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a restart does not forward");
-    }
-    for address in [lab.server_v4(7000), lab.server_v6(7000)] {
-        let _echo = TcpEcho::start(&server, address).unwrap();
-        let mut stream = connect(&client, address, WAIT_TIMEOUT).unwrap();
-        check_echo(&mut stream, b"after the restart", WAIT_TIMEOUT).unwrap();
-    }
-}
-
 /// Fails if the forwarding sysctls alone, with no daemon and no XDP program, let a packet through. The
 /// per-interface IPv6 router setting must not enable forwarding.
 #[lab_test]
@@ -219,4 +132,103 @@ fn assert_node_answers_pings(lab: &TestLab) {
 fn total_rx_packets(lab: &TestLab) -> u64 {
     let list = lab.get("/v1/ports").unwrap();
     list["ports"].as_array().unwrap().iter().map(|port| port["rx_packets"].as_u64().unwrap()).sum()
+}
+
+mod both_hooks {
+    use super::*;
+
+    /// Fails if the kernel forwards any transit packet, as shown by its forwarding counters, or if the node
+    /// leaves the forwarding sysctls on.
+    #[lab_test]
+    fn dataplane_forwards_and_kernel_does_not() {
+        let lab = start_lab("plane", |_| ());
+        let node = lab.node();
+        for ifname in ["all", "default", "outside", "inside"] {
+            for family in ["ipv4", "ipv6"] {
+                let key = format!("net/{family}/conf/{ifname}/forwarding");
+                // For IPv6, the per-interface setting only makes the kernel identify itself as a router.
+                let expected = if family == "ipv6" && ifname.ends_with("side") { "1" } else { "0" };
+                wait_until(&key, || node.sysctl(&key).unwrap() == expected);
+            }
+        }
+        let before = kernel_forwarded_packets(&node);
+        let received_before = total_rx_packets(&lab);
+        for server in [lab.server_v4(7), lab.server_v6(7)] {
+            let _echo = UdpEcho::start(&lab.server(), server).unwrap();
+            assert_eq!(lab.count_answered_flows(server, 20_000..20_200), 200, "{server}");
+            let source = if server.is_ipv4() { &lab.plan().client.ipv4 } else { &lab.plan().client.ipv6 };
+            let plan = ChurnSpec {
+                sources: vec![parse_ip(source)],
+                server: server.ip(),
+                ..lab.churn_spec(200, 8, 8000..8002)
+            };
+            let report = run_churn(&lab.client(), &lab.server(), &plan, &StopFlag::default()).unwrap();
+            assert_eq!(report.failed, 0, "{:?}", report.errors);
+        }
+        assert_eq!(kernel_forwarded_packets(&node), before, "the kernel forwarded something");
+        // 400 echoes of two datagrams each, and 400 connections of at least eight segments each.
+        wait_until("the ports have seen the traffic", || {
+            total_rx_packets(&lab) - received_before >= 400 * 2 + 400 * 8
+        });
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    mod both_hooks {
+        use super::*;
+
+        /// Fails if the XDP program does not outlive the daemon, so that datagrams arrive once kernel forwarding is
+        /// forced on. Also fails if the program drops ARP or ping for the node itself, or if the leftover program or
+        /// socket breaks a restart.
+        #[lab_test]
+        fn killed_daemon_fails_closed_until_restart() {
+            let mut lab = start_lab("kill", |_| ());
+            let (client, server, node) = (lab.client(), lab.server(), lab.node());
+            let interval = Duration::from_millis(1);
+            let flows = [
+                lab.start_numbered_flow(lab.server_v4(4000), interval),
+                lab.start_numbered_flow(lab.server_v6(4000), interval),
+            ];
+            let to_client = (parse_ip(&lab.plan().client.ipv4), 4001).into();
+            let reverse_flow = NumberedFlow::start(&server, &client, to_client, interval).unwrap();
+            for flow in &flows {
+                assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "nothing arrives before the kill");
+            }
+
+            lab.daemon().unwrap().kill().unwrap();
+            let sequences_at_kill: Vec<u64> = flows.iter().map(NumberedFlow::next_sequence).collect();
+            let assert_nothing_arrived = |context: &str| {
+                for (flow, number) in flows.iter().zip(&sequences_at_kill) {
+                    let first_sequence = flow.next_sequence();
+                    wait_until("the sender goes on", || flow.next_sequence() > first_sequence + 500);
+                    assert_eq!(
+                        flow.received_since(*number),
+                        0,
+                        "sent after the process was reaped, arrived {context}"
+                    );
+                }
+                assert_eq!(reverse_flow.received_count(), 0, "from the server, {context}");
+            };
+            sleep(Duration::from_millis(500));
+            assert_nothing_arrived("with kernel forwarding off");
+            remove_forward_chain(&node);
+            set_kernel_forwarding(&node, true).unwrap();
+            sleep(Duration::from_millis(500));
+            assert_nothing_arrived("with kernel forwarding forced on");
+            assert_node_answers_pings(&lab);
+            set_kernel_forwarding(&node, false).unwrap();
+
+            lab.restart_daemon(&StopFlag::default()).unwrap();
+            for flow in &flows {
+                assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a restart does not forward");
+            }
+            for address in [lab.server_v4(7000), lab.server_v6(7000)] {
+                let _echo = TcpEcho::start(&server, address).unwrap();
+                let mut stream = connect(&client, address, WAIT_TIMEOUT).unwrap();
+                check_echo(&mut stream, b"after the restart", WAIT_TIMEOUT).unwrap();
+            }
+        }
+    }
 }

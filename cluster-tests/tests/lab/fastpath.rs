@@ -35,64 +35,6 @@ fn start_offloaded_flow(lab: &TestLab) -> DuplexUdpFlow {
     udp_flow
 }
 
-/// Fails if the XDP fast path outlives its daemon, so that datagrams sent after the lease expired still
-/// arrive.
-#[lab_test]
-fn fastpath_stops_when_daemon_hangs_or_dies() {
-    let lab = fastpath_lab("lease", |_| ());
-    let udp_flow = start_offloaded_flow(&lab);
-    lab.member(1).freeze().unwrap();
-    sleep(LEASE_DURATION);
-    assert!(
-        udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(),
-        "it forwards while its daemon stands still"
-    );
-    lab.member(1).thaw().unwrap();
-    udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    wait_fastpath_traffic(&lab, 1);
-    lab.member(1).kill().unwrap();
-    sleep(LEASE_DURATION);
-    assert!(udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(), "it forwards without its daemon");
-    lab.member(1).start(&StopFlag::default()).unwrap();
-    udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    wait_fastpath_traffic(&lab, 1);
-}
-
-/// Fails if a denied or cleared flow continues on the XDP fast path, or if a flow that the new policy still
-/// permits is ended.
-#[lab_test]
-fn new_policy_applies_to_offloaded_flows() {
-    let lab = fastpath_lab("deny", |_| ());
-    let (udp_flow, streams) = (
-        start_offloaded_flow(&lab),
-        lab.open_streams(lab.server_v4(STREAM_PORT), 5, Duration::from_millis(2)),
-    );
-    wait_fastpath_traffic(&lab, 1);
-    let denying_policy = DEFAULT_POLICY.replacen(
-        "[[rule]]",
-        "[[rule]]\nname = \"no-pulse\"\nfrom = \"outside\"\nto = \"inside\"\nsource = [\"any\"]\n\
-         destination = [\"any\"]\napplication = [\"pulse\"]\naction = \"deny\"\n\n[[rule]]",
-        1,
-    ) + "\n[[application]]\nname = \"pulse\"\nprotocol = \"udp\"\ndestination_port = 4000\n";
-    let reload = |text: &str| {
-        std::fs::write(&lab.member(1).plan().policy_path, text).unwrap();
-        lab.json(&["policy", "reload"]).unwrap();
-    };
-    reload(&denying_policy);
-    assert!(udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(), "a denied flow goes on");
-    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    reload(DEFAULT_POLICY);
-    udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    assert_eq!(streams.describe_broken(), Vec::<String>::new());
-    wait_fastpath_traffic(&lab, 1);
-    let session_id =
-        || lab.sessions(&["--protocol", "udp"]).unwrap().first().map(|session| session["id"].clone());
-    let before = session_id();
-    lab.json(&["--yes", "session", "clear", "--protocol", "udp"]).unwrap();
-    wait_until("the flow has another session", || session_id().is_some_and(|now| Some(now) != before));
-    wait_fastpath_traffic(&lab, 1);
-}
-
 /// Fails if fast path packets are missing from the session, interface or node counters.
 #[lab_test]
 fn every_fastpath_packet_is_counted() {
@@ -186,39 +128,6 @@ fn offloaded_flows_track_mac_and_mtu_changes() {
     assert_eq!(streams.describe_broken(), Vec::<String>::new());
 }
 
-/// Fails if frames are redirected to a veth peer that does not accept them, which would lose them all. Also
-/// fails if frames lost before the kernel reports that change are not counted.
-#[lab_test]
-fn peer_that_takes_no_frames_disables_fastpath() {
-    let lab = fastpath_lab("deaf", |spec| spec.uses_tc = false);
-    let ports = || lab.get("/v1/ports").unwrap()["ports"].take();
-    let is_fastpath_enabled = |port: usize| ports()[port]["express"] == true;
-    let set_gro = |host: &Netns, gro: &str| {
-        assert!(run_in(Some(host), "ethtool", &["-K", "eth0", "gro", gro]).unwrap().success);
-    };
-    [lab.client(), lab.server()].iter().for_each(|host| set_gro(host, "off"));
-    wait_until("both ports leave", || !is_fastpath_enabled(0) && !is_fastpath_enabled(1));
-    assert_eq!(ports()[0]["xdp_mode"], "native");
-    assert!(ports()[0]["no_express"].as_str().unwrap().contains("gro on"), "it says what helps");
-    let udp_flow =
-        DuplexUdpFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), SEND_INTERVAL).unwrap();
-    sleep(SILENCE_TIMEOUT);
-    assert_eq!(udp_flow.missing_counts(), [0, 0]);
-    // With only one eligible interface, no packet can use the XDP fast path.
-    set_gro(&lab.client(), "on");
-    wait_until("the port takes part", || is_fastpath_enabled(0));
-    assert_eq!(lab.metric_sum("tidegate_express_packets_total", &[]), 0);
-    set_gro(&lab.server(), "on");
-    wait_fastpath_traffic(&lab, 1);
-    set_gro(&lab.server(), "off");
-    wait_until("the port leaves", || !is_fastpath_enabled(1));
-    udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    let [lost, _] = udp_flow.missing_counts();
-    let drops = lab.get("/v1/drops").unwrap()["reasons"].take();
-    let counted = drops.as_array().unwrap().iter().find(|it| it["reason"] == "port_transmit_full");
-    assert_eq!(counted.unwrap()["packets"], lost);
-}
-
 /// Fails if batches of small frames are sent through AF_XDP instead of XDP batch transmit, if a frame is
 /// truncated or mixed with another, if small frames overtake a large one, or if the last, partial batch is
 /// not sent or is counted as lost.
@@ -262,4 +171,113 @@ fn small_frame_batches_arrive_intact_and_ordered() {
     wait_until("most of them have left by the multiplier", || batch_tx_count() > 430);
     assert!(batch_tx_count() < 860);
     assert_eq!(node.drop_count("port_transmit_full").unwrap(), 0);
+}
+
+mod both_hooks {
+    use super::*;
+
+    /// Fails if the XDP fast path outlives its daemon, so that datagrams sent after the lease expired still
+    /// arrive.
+    #[lab_test]
+    fn fastpath_stops_when_daemon_hangs_or_dies() {
+        let lab = fastpath_lab("lease", |_| ());
+        let udp_flow = start_offloaded_flow(&lab);
+        lab.member(1).freeze().unwrap();
+        sleep(LEASE_DURATION);
+        assert!(
+            udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(),
+            "it forwards while its daemon stands still"
+        );
+        lab.member(1).thaw().unwrap();
+        udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
+        wait_fastpath_traffic(&lab, 1);
+        lab.member(1).kill().unwrap();
+        sleep(LEASE_DURATION);
+        assert!(udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(), "it forwards without its daemon");
+        lab.member(1).start(&StopFlag::default()).unwrap();
+        udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
+        wait_fastpath_traffic(&lab, 1);
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    mod both_hooks {
+        use super::*;
+
+        /// Fails if a denied or cleared flow continues on the XDP fast path, or if a flow that the new policy still
+        /// permits is ended.
+        #[lab_test]
+        fn new_policy_applies_to_offloaded_flows() {
+            let lab = fastpath_lab("deny", |_| ());
+            let (udp_flow, streams) = (
+                start_offloaded_flow(&lab),
+                lab.open_streams(lab.server_v4(STREAM_PORT), 5, Duration::from_millis(2)),
+            );
+            wait_fastpath_traffic(&lab, 1);
+            let denying_policy = DEFAULT_POLICY.replacen(
+                "[[rule]]",
+                "[[rule]]\nname = \"no-pulse\"\nfrom = \"outside\"\nto = \"inside\"\nsource = [\"any\"]\n\
+         destination = [\"any\"]\napplication = [\"pulse\"]\naction = \"deny\"\n\n[[rule]]",
+                1,
+            ) + "\n[[application]]\nname = \"pulse\"\nprotocol = \"udp\"\ndestination_port = 4000\n";
+            let reload = |text: &str| {
+                std::fs::write(&lab.member(1).plan().policy_path, text).unwrap();
+                lab.json(&["policy", "reload"]).unwrap();
+            };
+            reload(&denying_policy);
+            assert!(udp_flow.wait_for_progress(SILENCE_TIMEOUT).is_err(), "a denied flow goes on");
+            streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+            reload(DEFAULT_POLICY);
+            udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
+            assert_eq!(streams.describe_broken(), Vec::<String>::new());
+            wait_fastpath_traffic(&lab, 1);
+            let session_id =
+                || lab.sessions(&["--protocol", "udp"]).unwrap().first().map(|session| session["id"].clone());
+            let before = session_id();
+            lab.json(&["--yes", "session", "clear", "--protocol", "udp"]).unwrap();
+            wait_until("the flow has another session", || {
+                session_id().is_some_and(|now| Some(now) != before)
+            });
+            wait_fastpath_traffic(&lab, 1);
+        }
+    }
+}
+
+mod linux_6_3 {
+    use super::*;
+
+    /// Fails if frames are redirected to a veth peer that does not accept them, which would lose them all. Also
+    /// fails if frames lost before the kernel reports that change are not counted.
+    #[lab_test]
+    fn peer_that_takes_no_frames_disables_fastpath() {
+        let lab = fastpath_lab("deaf", |spec| spec.uses_tc = false);
+        let ports = || lab.get("/v1/ports").unwrap()["ports"].take();
+        let is_fastpath_enabled = |port: usize| ports()[port]["express"] == true;
+        let set_gro = |host: &Netns, gro: &str| {
+            assert!(run_in(Some(host), "ethtool", &["-K", "eth0", "gro", gro]).unwrap().success);
+        };
+        [lab.client(), lab.server()].iter().for_each(|host| set_gro(host, "off"));
+        wait_until("both ports leave", || !is_fastpath_enabled(0) && !is_fastpath_enabled(1));
+        assert_eq!(ports()[0]["xdp_mode"], "native");
+        assert!(ports()[0]["no_express"].as_str().unwrap().contains("gro on"), "it says what helps");
+        let udp_flow =
+            DuplexUdpFlow::start(&lab.client(), &lab.server(), lab.server_v4(4000), SEND_INTERVAL).unwrap();
+        sleep(SILENCE_TIMEOUT);
+        assert_eq!(udp_flow.missing_counts(), [0, 0]);
+        // With only one eligible interface, no packet can use the XDP fast path.
+        set_gro(&lab.client(), "on");
+        wait_until("the port takes part", || is_fastpath_enabled(0));
+        assert_eq!(lab.metric_sum("tidegate_express_packets_total", &[]), 0);
+        set_gro(&lab.server(), "on");
+        wait_fastpath_traffic(&lab, 1);
+        set_gro(&lab.server(), "off");
+        wait_until("the port leaves", || !is_fastpath_enabled(1));
+        udp_flow.wait_for_progress(WAIT_TIMEOUT).unwrap();
+        let [lost, _] = udp_flow.missing_counts();
+        let drops = lab.get("/v1/drops").unwrap()["reasons"].take();
+        let counted = drops.as_array().unwrap().iter().find(|it| it["reason"] == "port_transmit_full");
+        assert_eq!(counted.unwrap()["packets"], lost);
+    }
 }

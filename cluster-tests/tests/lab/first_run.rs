@@ -56,6 +56,21 @@ fn setup_without_apt_checks_for_programs() {
     assert!(with.status.success() && String::from_utf8_lossy(&with.stdout).contains("protoc"), "{with:?}");
 }
 
+/// Fails if the runner starts a program twice, hides its failure or its death, or loses the time of a test.
+#[root_test]
+fn runner_reports_every_failure() {
+    for (ending, code) in [("exit 101", 101), ("kill -KILL $$", 137)] {
+        let times = tempfile::NamedTempFile::new().unwrap();
+        let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/run-test.sh"))
+            .args(["bash", "-c", &format!("echo 'test a::b ... FAILED <1.5s>'; {ending}")])
+            .env("TEST_TIMES", times.path())
+            .output()
+            .unwrap();
+        assert_eq!(output.status.code(), Some(code), "{output:?}");
+        assert_eq!(std::fs::read_to_string(times.path()).unwrap(), "1.5 FAILED bash a::b\n");
+    }
+}
+
 /// Fails if a benchmark measures a build that is not fully optimised.
 #[test]
 #[cfg(debug_assertions)]

@@ -267,28 +267,32 @@ fn j12_data_connection_may_use_another_node() {
     }
 }
 
-/// Fails if a transfer breaks or loses data when its node dies, or if the node that takes over cannot parse
-/// the control connection.
-#[lab_test]
-fn j12_transfer_survives_node_failure() {
-    for mode in ["PASV", "PORT"] {
-        let lab = start_synced_cluster("ftpdeath", 2, |spec| spec.policy = Some(POLICY.to_owned()));
-        let (_servers, success_line) = start_servers(&lab, 32_000_000);
-        lab.route_via(1).unwrap();
-        let server = lab.plan().server.ipv4.clone();
-        let mut client = FtpClient::start(&lab, &server, mode, 2, 10_000_000);
-        assert_eq!(client.read_line(), "half", "{mode}");
-        let replica = wait_for("node2 holds the transfer", || {
-            let replicas = lab.member(2).sessions(&["--local", "--resource-manager"]).ok()?;
-            replicas.first().cloned()
-        });
-        assert!(replica["parent"].is_string() && replica["owner"] == "node1", "{replica}");
-        lab.member(1).kill().unwrap();
-        lab.route_via(2).unwrap();
-        client.resume();
-        assert_eq!(client.read_line(), success_line, "{mode}: the transfer that was under way");
-        assert_eq!(client.read_line(), "half", "{mode}: the next one, by the same control connection");
-        client.resume();
-        assert_eq!(client.read_line(), success_line, "{mode}");
+mod smoke {
+    use super::*;
+
+    /// Fails if a transfer breaks or loses data when its node dies, or if the node that takes over cannot parse
+    /// the control connection.
+    #[lab_test]
+    fn j12_transfer_survives_node_failure() {
+        for mode in ["PASV", "PORT"] {
+            let lab = start_synced_cluster("ftpdeath", 2, |spec| spec.policy = Some(POLICY.to_owned()));
+            let (_servers, success_line) = start_servers(&lab, 32_000_000);
+            lab.route_via(1).unwrap();
+            let server = lab.plan().server.ipv4.clone();
+            let mut client = FtpClient::start(&lab, &server, mode, 2, 10_000_000);
+            assert_eq!(client.read_line(), "half", "{mode}");
+            let replica = wait_for("node2 holds the transfer", || {
+                let replicas = lab.member(2).sessions(&["--local", "--resource-manager"]).ok()?;
+                replicas.first().cloned()
+            });
+            assert!(replica["parent"].is_string() && replica["owner"] == "node1", "{replica}");
+            lab.member(1).kill().unwrap();
+            lab.route_via(2).unwrap();
+            client.resume();
+            assert_eq!(client.read_line(), success_line, "{mode}: the transfer that was under way");
+            assert_eq!(client.read_line(), "half", "{mode}: the next one, by the same control connection");
+            client.resume();
+            assert_eq!(client.read_line(), success_line, "{mode}");
+        }
     }
 }

@@ -52,27 +52,6 @@ fn wait_connected(member: LabMember<'_>, peer_name: &str) {
     wait_until(&format!("{} hears {peer_name}", member.name()), || is_connected(member, peer_name));
 }
 
-/// Fails if no node takes over from a killed active node, if a connection is reset or loses data, if the
-/// restarted node preempts, or if `tidegate probe` misreports the events.
-#[lab_test]
-fn connections_survive_active_node_death_and_return() {
-    let pair = HaPair::start("hakill");
-    let probe = LabProbe::start(&pair.lab);
-    for round in 0..short_or_soak(2, 10) {
-        let (active, standby) = pair.active_and_standby();
-        let dead = pair.lab.member(active);
-        pair.assert_fails_over(standby, &format!("round {round}: node{active} is killed"), || {
-            dead.kill().unwrap()
-        });
-        probe.assert_no_reset_or_corruption();
-        pair.assert_stays_active(standby, &format!("round {round}: node{active} is back"), || {
-            dead.start(&StopFlag::default()).unwrap();
-            wait_in_sync(&pair.lab);
-        });
-    }
-    probe.check_unplugged_cable_is_reported();
-}
-
 /// Fails if a node stays active although it has lost an interface, is partitioned or is paused. Also fails if
 /// that node answers again after it recovers, or if the group flaps with a link.
 #[lab_test]
@@ -117,7 +96,7 @@ fn isolated_or_paused_active_node_is_replaced() {
 /// Fails if the group moves because the nodes lose their direct link or the witness dies, while both nodes
 /// still forward. Also fails if a dead witness prevents a failover, or if the new active node announces the
 /// addresses but does not answer requests for them.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn healthy_active_node_keeps_addresses() {
     let pair = HaPair::start("hastay");
     // Start the link impairment relay now. It replaces the sync bridge, and that swap is itself a disruption.
@@ -164,7 +143,7 @@ fn healthy_active_node_keeps_addresses() {
 /// Fails if the active node releases addresses that no other node can take, if the standby takes addresses
 /// that are still answered, or if the fault is not reported. Also fails if nodes with a second heartbeat path
 /// are partitioned.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn sync_switch_failure_causes_no_failover() {
     let pair = HaPair::start("haswitch");
     let lab = &pair.lab;
@@ -212,4 +191,33 @@ fn sync_switch_failure_causes_no_failover() {
         set_sync_links(true);
         wait_connected(lab.member(active), witness);
     });
+}
+
+mod smoke {
+    use super::*;
+
+    mod both_hooks {
+        use super::*;
+
+        /// Fails if no node takes over from a killed active node, if a connection is reset or loses data, if the
+        /// restarted node preempts, or if `tidegate probe` misreports the events.
+        #[lab_test]
+        fn connections_survive_active_node_death_and_return() {
+            let pair = HaPair::start("hakill");
+            let probe = LabProbe::start(&pair.lab);
+            for round in 0..short_or_soak(2, 10) {
+                let (active, standby) = pair.active_and_standby();
+                let dead = pair.lab.member(active);
+                pair.assert_fails_over(standby, &format!("round {round}: node{active} is killed"), || {
+                    dead.kill().unwrap()
+                });
+                probe.assert_no_reset_or_corruption();
+                pair.assert_stays_active(standby, &format!("round {round}: node{active} is back"), || {
+                    dead.start(&StopFlag::default()).unwrap();
+                    wait_in_sync(&pair.lab);
+                });
+            }
+            probe.check_unplugged_cable_is_reported();
+        }
+    }
 }

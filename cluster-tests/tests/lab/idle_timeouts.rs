@@ -10,7 +10,7 @@ use tidegate_lab::traffic::UdpEcho;
 use crate::common::raw::{
     NO_PACKET_TIMEOUT, RawEndpoint, ipv4_addresses, ipv6_addresses, open_raw_endpoints,
 };
-use crate::common::{WAIT_TIMEOUT, assert_session_expires_when_idle, now, shared_lab, wait_until};
+use crate::common::{HALF_DEFAULT_UDP_TIMEOUT_S, WAIT_TIMEOUT, now, shared_lab, sleep, wait_until};
 
 const CLIENT_PORT: u16 = 4_000;
 const SERVER_PORT: u16 = 5_300;
@@ -76,17 +76,17 @@ fn policy_with_timeouts(timeouts: &str) -> String {
 fn j2_sctp_gre_esp_and_others_time_out() {
     let lab = shared_lab(&policy_with_timeouts("sctp = 3\nother = 4"));
     let pair = open_raw_endpoints(&lab);
-    for (protocol, timeout) in [(SCTP, 3.0), (GRE, 4.0), (ESP, 4.0), (OSPF, 4.0)] {
-        let protocol_number = protocol.to_string();
-        let list_sessions = || lab.sessions(&["--protocol", &protocol_number]).unwrap();
-        for (client, server) in [ipv4_addresses(&pair), ipv6_addresses(&pair)] {
+    let timeouts = [(SCTP, 3.0), (GRE, 4.0), (ESP, 4.0), (OSPF, 4.0)];
+    let list_sessions = |protocol: u8| lab.sessions(&["--protocol", &protocol.to_string()]).unwrap();
+    for (client, server) in [ipv4_addresses(&pair), ipv6_addresses(&pair)] {
+        let assert_reply_is_dropped = |protocol| {
+            send_ip_packet(&pair.server, server, client, protocol, &request_and_reply(protocol)[1]);
+            let received = receive_ip_payload(&pair.client, protocol, NO_PACKET_TIMEOUT);
+            assert_eq!(received, None, "protocol {protocol}: a reply passed without a session");
+        };
+        for (protocol, timeout) in timeouts {
             let [request, reply] = request_and_reply(protocol);
-            send_ip_packet(&pair.server, server, client, protocol, &reply);
-            assert_eq!(
-                receive_ip_payload(&pair.client, protocol, NO_PACKET_TIMEOUT),
-                None,
-                "nothing new from this side"
-            );
+            assert_reply_is_dropped(protocol);
             // Retry if the machine stalled for long enough that the session may have expired.
             let sessions = loop {
                 let sent_at = now();
@@ -94,7 +94,7 @@ fn j2_sctp_gre_esp_and_others_time_out() {
                 assert_eq!(receive_ip_payload(&pair.server, protocol, WAIT_TIMEOUT), Some(request.clone()));
                 send_ip_packet(&pair.server, server, client, protocol, &reply);
                 let received = receive_ip_payload(&pair.client, protocol, Duration::from_secs(1));
-                let sessions = list_sessions();
+                let sessions = list_sessions(protocol);
                 if sent_at.elapsed() < Duration::from_secs(2) {
                     assert_eq!(received, Some(reply.clone()));
                     break sessions;
@@ -102,13 +102,10 @@ fn j2_sctp_gre_esp_and_others_time_out() {
             };
             assert_eq!(sessions.len(), 1, "protocol {protocol}, one session both ways: {sessions:?}");
             assert_eq!(sessions[0]["timeout_s"].as_f64(), Some(timeout), "{}", sessions[0]);
-            wait_until("the session times out", || list_sessions().is_empty());
-            send_ip_packet(&pair.server, server, client, protocol, &reply);
-            assert_eq!(
-                receive_ip_payload(&pair.client, protocol, NO_PACKET_TIMEOUT),
-                None,
-                "its reply passes no more"
-            );
+        }
+        for (protocol, _) in timeouts {
+            wait_until("the session times out", || list_sessions(protocol).is_empty());
+            assert_reply_is_dropped(protocol);
         }
     }
 }
@@ -122,10 +119,31 @@ fn j2_udp_session_expires_only_when_idle() {
     let _echo = UdpEcho::start(&lab.server(), server).unwrap();
     let socket = lab.client().run(|| UdpSocket::bind(SocketAddr::from(([0, 0, 0, 0], 0)))).unwrap().unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    assert_session_expires_when_idle(&lab, || {
+    let session = || lab.sessions(&["--protocol", "udp"]).unwrap().pop();
+    let (mut first_id, mut start, mut last_sent) = (None, now(), now());
+    while start.elapsed() < Duration::from_secs(4) {
+        let previous_sent = std::mem::replace(&mut last_sent, now());
         socket.send_to(b"ping", server).unwrap();
         socket.recv(&mut [0; 16]).unwrap();
-    });
+        if previous_sent.elapsed() > Duration::from_millis(2500) {
+            // The machine stalled, so the session may legitimately have expired. Start again.
+            (first_id, start) = (None, last_sent);
+        }
+        let current = session();
+        if last_sent.elapsed() < Duration::from_millis(2500) {
+            let current = current.expect("the session expired while in use");
+            assert_eq!(current["timeout_s"], 3.0);
+            assert_eq!(
+                *first_id.get_or_insert(current["id"].clone()),
+                current["id"],
+                "the session was replaced"
+            );
+        }
+        sleep(Duration::from_millis(500));
+    }
+    wait_until("the session times out", || session().is_none());
+    let idle_s = last_sent.elapsed().as_secs_f64();
+    assert!((2.9..HALF_DEFAULT_UDP_TIMEOUT_S).contains(&idle_s), "the session expired after {idle_s} s");
 }
 
 /// Fails if an answered ping keeps its session as long as an unanswered one, or if an unsolicited reply

@@ -10,7 +10,7 @@ use tidegate_lab::traffic::UdpEcho;
 use crate::common::cluster::start_cluster;
 use crate::common::gateway::ChildGuard;
 use crate::common::replication::wait_in_sync;
-use crate::common::{ATTEMPT_TIMEOUT, wait_for, wait_until};
+use crate::common::{ATTEMPT_TIMEOUT, now, wait_for, wait_until};
 use tidegate_lab::sys::UnpackedPackages;
 
 /// nfdump's output format for a record.
@@ -46,10 +46,15 @@ fn nfdump_reads_sessions_with_nat_endpoints() {
         output.lines().map(|it| it.split_whitespace().collect::<Vec<_>>().join(" ")).collect::<Vec<_>>()
     };
     let warmup_socket = lab.client().run(|| UdpSocket::bind("0.0.0.0:3998")).unwrap().unwrap();
+    let listening_since = now();
     wait_until("it has the templates", || {
         warmup_socket.send_to(&[0], lab.server_v4(9)).unwrap();
         dump(NFDUMP_FORMAT, "port 3998").iter().any(|line| line.starts_with("UDP"))
     });
+    assert!(
+        listening_since.elapsed().as_secs() < 15,
+        "`template_interval_s` was ignored; its default is 30 s"
+    );
 
     let servers = [lab.server_v4(7), lab.server_v6(7)];
     let _echoes = servers.map(|echo| UdpEcho::start(&server, echo).unwrap());

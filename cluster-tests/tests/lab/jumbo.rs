@@ -126,45 +126,6 @@ fn pings_and_downloads_pass_with_nat() {
     assert_downloads_pass(&lab);
 }
 
-/// Fails if translated downloads break when the active node dies, or if the standby drops jumbo frames.
-#[lab_test]
-fn downloads_survive_failover() {
-    let lab = start_cluster("jumboha", 2, true, |spec| {
-        (spec.mtu, spec.routing) = (JUMBO_MTU, Routing::Virtual);
-        spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_TOML}"));
-    });
-    block_untranslated_replies(&lab);
-    wait_in_sync(&lab);
-    make_active(&lab, 1);
-    wait_full_size_pings(&lab, JUMBO_MTU);
-    let (_servers, hash) = serve_file(&lab);
-    let (client, is_node_dead) = (&lab.client(), &AtomicBool::new(false));
-    std::thread::scope(|scope| {
-        // Each download pauses after its first megabyte, so that it cannot finish before the failover.
-        let downloads = http_addresses(&lab).map(|address| {
-            let (paused_sender, paused_receiver) = std::sync::mpsc::channel();
-            let download = scope.spawn(move || {
-                fetch(client, address, &StopFlag::default(), move |received_bytes| {
-                    if received_bytes > 1_000_000 && !is_node_dead.load(Relaxed) {
-                        paused_sender.send(()).unwrap();
-                        wait_until("the active node is killed", || is_node_dead.load(Relaxed));
-                    }
-                })
-                .unwrap()
-            });
-            paused_receiver.recv().expect("the download starts");
-            download
-        });
-        wait_in_sync(&lab);
-        lab.member(1).kill().unwrap();
-        is_node_dead.store(true, Relaxed);
-        for download in downloads {
-            assert_eq!(download.join().unwrap(), (FILE_BYTES, hash.clone()));
-        }
-    });
-    wait_full_size_pings(&lab, JUMBO_MTU);
-}
-
 /// Fails if fragments that are jumbo frames themselves are lost or mistranslated.
 #[lab_test]
 fn jumbo_fragments_pass_with_nat() {
@@ -251,4 +212,47 @@ fn tcp_passes_in_tc_mode() {
     wait_full_size_pings(&lab, JUMBO_MTU);
     assert_downloads_pass(&lab);
     assert_eq!(lab.drop_count("port_too_large").unwrap(), 0);
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if translated downloads break when the active node dies, or if the standby drops jumbo frames.
+    #[lab_test]
+    fn downloads_survive_failover() {
+        let lab = start_cluster("jumboha", 2, true, |spec| {
+            (spec.mtu, spec.routing) = (JUMBO_MTU, Routing::Virtual);
+            spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_TOML}"));
+        });
+        block_untranslated_replies(&lab);
+        wait_in_sync(&lab);
+        make_active(&lab, 1);
+        wait_full_size_pings(&lab, JUMBO_MTU);
+        let (_servers, hash) = serve_file(&lab);
+        let (client, is_node_dead) = (&lab.client(), &AtomicBool::new(false));
+        std::thread::scope(|scope| {
+            // Each download pauses after its first megabyte, so that it cannot finish before the failover.
+            let downloads = http_addresses(&lab).map(|address| {
+                let (paused_sender, paused_receiver) = std::sync::mpsc::channel();
+                let download = scope.spawn(move || {
+                    fetch(client, address, &StopFlag::default(), move |received_bytes| {
+                        if received_bytes > 1_000_000 && !is_node_dead.load(Relaxed) {
+                            paused_sender.send(()).unwrap();
+                            wait_until("the active node is killed", || is_node_dead.load(Relaxed));
+                        }
+                    })
+                    .unwrap()
+                });
+                paused_receiver.recv().expect("the download starts");
+                download
+            });
+            wait_in_sync(&lab);
+            lab.member(1).kill().unwrap();
+            is_node_dead.store(true, Relaxed);
+            for download in downloads {
+                assert_eq!(download.join().unwrap(), (FILE_BYTES, hash.clone()));
+            }
+        });
+        wait_full_size_pings(&lab, JUMBO_MTU);
+    }
 }

@@ -34,7 +34,7 @@ fn status_notes(lab: &TestLab) -> String {
 
 /// The group has no monitors. Fails if it stays on a node that has lost the default route or a static route, or
 /// if it moves although the operator has accepted the difference.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn group_follows_the_route() {
     let lab = start_cluster("routeloss", 2, true, |spec| spec.routing = Routing::Virtual);
     wait_in_sync(&lab);
@@ -66,7 +66,7 @@ fn group_follows_the_route() {
 
 /// Fails if the loss of one provider goes unnoticed because the other is in the same zone, or if the group
 /// moves to a node that is no better, by preemption or otherwise.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn lost_provider_moves_the_group_once() {
     let site = TwoProviders::start("oneuplink", ZoneLayout::OneZone, DefaultRoutes::Backup);
     let lab = &site.lab;
@@ -88,7 +88,7 @@ fn lost_provider_moves_the_group_once() {
 
 /// Uses the groups of the manual's active/active policy, with the lab's names and addresses. Fails if both
 /// groups stay on one node after a failure, or if `status` does not note the displaced group.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn active_active_recipe_returns_after_failure() {
     let page = include_str!("../../../docs/operating/active-active.md");
     let start = page.find("[[group]]\nid = 1").unwrap();

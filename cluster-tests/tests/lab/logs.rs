@@ -10,7 +10,9 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::UdpEcho;
 
 use crate::common::raw::{RawEndpoints, ipv4_addresses, open_raw_endpoints_without_sessions};
-use crate::common::{TestLab, WAIT_TIMEOUT, memory_kib, start_lab, wait_for, wait_until};
+use crate::common::{
+    HALF_DEFAULT_UDP_TIMEOUT_S, TestLab, WAIT_TIMEOUT, memory_kib, start_lab, wait_for, wait_until,
+};
 
 /// The syslog server's address, in the node's own namespace.
 const SYSLOG_ADDRESS: &str = "127.0.0.1:5514";
@@ -149,7 +151,8 @@ fn assert_expected(lab: &TestLab, pair: &RawEndpoints, messages: &[SyslogMessage
             let (start, end) = (&message.fields["start"], &message.fields["end"]);
             assert!(
                 start < end
-                    && message.fields["duration_s"].parse::<f64>().unwrap() >= f64::from(UDP_TIMEOUT_S),
+                    && (f64::from(UDP_TIMEOUT_S)..HALF_DEFAULT_UDP_TIMEOUT_S)
+                        .contains(&message.fields["duration_s"].parse::<f64>().unwrap()),
                 "{message:?}"
             );
         }

@@ -1,5 +1,6 @@
 //! Black-box tests with real traffic in network namespaces. They form one binary, because each test binary
-//! links the entire lab.
+//! links the entire lab. The name of a module decides which make target runs its tests
+//! (`docs/internals/testing.md#where-a-test-belongs`).
 
 #[macro_use]
 extern crate tidegate_test_macros;
@@ -8,12 +9,10 @@ extern crate tidegate_test_macros;
 mod common;
 
 mod ageing;
-mod asymmetric_routing;
 mod automation;
 mod blocks;
 mod capture;
 mod cluster_atomic;
-mod cluster_commit_confirm;
 mod cluster_disk;
 mod cluster_formation;
 mod cluster_identity;
@@ -41,10 +40,7 @@ mod import_differential;
 mod import_nft_script;
 mod ipfix;
 mod jumbo;
-mod lab_chaos;
-mod lab_itself;
 mod lab_route_failover;
-mod lab_routing;
 mod lab_uplink_manual;
 mod lab_uplinks;
 mod lifecycle;
@@ -101,3 +97,17 @@ mod wireguard_node;
 mod wireguard_peers;
 mod wireguard_policy;
 mod wireguard_takeover;
+
+mod smoke {
+    mod cluster_commit_confirm;
+}
+
+mod both_hooks {
+    mod asymmetric_routing;
+}
+
+mod lab_itself {
+    mod basics;
+    mod chaos;
+    mod routing;
+}

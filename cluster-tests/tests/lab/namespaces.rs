@@ -13,12 +13,6 @@ fn assert_script_passes(name: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 
-/// Fails if a renewal or a switchover breaks connections, or if the standby is not ready with its service stopped.
-#[lab_test]
-fn dhcp_uplink_follows_the_group() {
-    assert_script_passes("test.sh", &["dhcp", "quick"]);
-}
-
 #[lab_test]
 fn uplink_recovers_without_an_operator() {
     assert_script_passes("recovery.sh", &[]);
@@ -39,14 +33,32 @@ fn recipes_for_feeds_and_bans_work() {
     assert_script_passes("feeds.sh", &[]);
 }
 
-#[lab_test]
-#[ignore = "needs the release build; run `make test-release`"]
-fn full_lists_cause_no_failover() {
-    assert_script_passes("full-lists.sh", &[]);
+mod smoke {
+    use super::*;
+
+    /// Fails if a renewal or a switchover breaks connections, or if the standby is not ready with its service stopped.
+    #[lab_test]
+    fn dhcp_uplink_follows_the_group() {
+        assert_script_passes("test.sh", &["dhcp", "quick"]);
+    }
 }
 
-#[lab_test]
-#[ignore = "needs an older release; run `make upgrade-test`"]
-fn members_of_two_releases_follow_the_manual() {
-    assert_script_passes("downgrade.sh", &[]);
+mod release_build {
+    use super::*;
+
+    #[lab_test]
+    #[ignore = "needs the release build; run `make test-release`"]
+    fn full_lists_cause_no_failover() {
+        assert_script_passes("full-lists.sh", &[]);
+    }
+}
+
+mod two_releases {
+    use super::*;
+
+    #[lab_test]
+    #[ignore = "needs an older release; run `make upgrade-test`"]
+    fn members_of_two_releases_follow_the_manual() {
+        assert_script_passes("downgrade.sh", &[]);
+    }
 }

@@ -230,63 +230,6 @@ fn node_and_hosts_share_uplink_address() {
     assert_all_work("10.81.2.77");
 }
 
-/// Fails if a translated connection is reset, stalls or loses data when its node is killed, disconnected or
-/// paused, or if its public address or port changes.
-#[lab_test]
-fn nat_connections_survive_failover() {
-    let nat_rule = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
-    let pair = HaPair::start_with_policy(
-        "nathapair",
-        Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{nat_rule}")),
-    );
-    let nat_mappings = |node: u32| {
-        let sessions = pair
-            .lab
-            .member(node)
-            .sessions(&["--protocol", "tcp", "--destination-prefix", &pair.lab.plan().server.ipv4])
-            .unwrap();
-        let reply_destination = |session: &Value| {
-            (session["reply"]["destination"].to_string(), session["reply"]["destination_port"].to_string())
-        };
-        sessions.iter().map(reply_destination).collect::<BTreeSet<_>>()
-    };
-    let initial_mappings = nat_mappings(1);
-    let gateway = format!("{:?}", pair.lab.plan().gateways.inside.ipv4);
-    // A peer-to-peer host learns its public address from a third party, as with STUN, so the mapping must
-    // stay the same.
-    let client_socket = pair.lab.client().run(|| UdpSocket::bind("0.0.0.0:4001")).unwrap().unwrap();
-    let servers = [3478, 3479].map(|port| {
-        let address = pair.lab.server_v4(port);
-        pair.lab.server().run(|| UdpSocket::bind(address)).unwrap().unwrap()
-    });
-    let public_endpoints = || servers.each_ref().map(|server| query_public_endpoint(server, &client_socket));
-    let [public_endpoint, other_endpoint] = public_endpoints();
-    assert_eq!(public_endpoint, other_endpoint, "two servers see one port");
-    assert_eq!(initial_mappings.len(), 80, "each connection has a port of its own");
-    assert!(initial_mappings.iter().all(|(address, _)| *address == gateway), "{initial_mappings:?}");
-    let (active, standby) = pair.active_and_standby();
-    let dead = pair.lab.member(active);
-    pair.assert_fails_over(standby, &format!("node{active} is killed"), || dead.kill().unwrap());
-    assert_eq!((nat_mappings(standby), public_endpoints()), (initial_mappings.clone(), [public_endpoint; 2]));
-    pair.assert_stays_active(standby, &format!("node{active} is back"), || {
-        dead.start(&StopFlag::default()).unwrap();
-        wait_in_sync(&pair.lab);
-    });
-    pair.assert_fails_over(active, &format!("the inside cable of node{standby} is out"), || {
-        pair.lab.unplug(pair.lab.member(standby), "inside").unwrap();
-    });
-    pair.assert_stays_active(active, "it is in again", || {
-        pair.lab.plug(pair.lab.member(standby), "inside").unwrap();
-        wait_in_sync(&pair.lab);
-    });
-    pair.assert_fails_over(standby, &format!("node{active} stands still"), || dead.freeze().unwrap());
-    pair.assert_stays_active(standby, "it goes on", || {
-        dead.thaw().unwrap();
-        wait_in_sync(&pair.lab);
-    });
-    assert_eq!((nat_mappings(standby), public_endpoints()), (initial_mappings, [public_endpoint; 2]));
-}
-
 /// Fails if a reply is lost because it reaches another node before the session's replica does, or if two
 /// nodes allocate the same port.
 #[lab_test]
@@ -332,4 +275,76 @@ fn two_groups_divide_one_public_address() {
         lab.member(1).group_view(2).ok().filter(|it| it.active_node == Some(1))
     });
     assert!(preserves_all_ports(2_001));
+}
+
+mod smoke {
+    use super::*;
+
+    mod both_hooks {
+        use super::*;
+
+        /// Fails if a translated connection is reset, stalls or loses data when its node is killed, disconnected or
+        /// paused, or if its public address or port changes.
+        #[lab_test]
+        fn nat_connections_survive_failover() {
+            let nat_rule = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
+            let pair = HaPair::start_with_policy(
+                "nathapair",
+                Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{nat_rule}")),
+            );
+            let nat_mappings = |node: u32| {
+                let sessions = pair
+                    .lab
+                    .member(node)
+                    .sessions(&["--protocol", "tcp", "--destination-prefix", &pair.lab.plan().server.ipv4])
+                    .unwrap();
+                let reply_destination = |session: &Value| {
+                    (
+                        session["reply"]["destination"].to_string(),
+                        session["reply"]["destination_port"].to_string(),
+                    )
+                };
+                sessions.iter().map(reply_destination).collect::<BTreeSet<_>>()
+            };
+            let initial_mappings = nat_mappings(1);
+            let gateway = format!("{:?}", pair.lab.plan().gateways.inside.ipv4);
+            // A peer-to-peer host learns its public address from a third party, as with STUN, so the mapping must
+            // stay the same.
+            let client_socket = pair.lab.client().run(|| UdpSocket::bind("0.0.0.0:4001")).unwrap().unwrap();
+            let servers = [3478, 3479].map(|port| {
+                let address = pair.lab.server_v4(port);
+                pair.lab.server().run(|| UdpSocket::bind(address)).unwrap().unwrap()
+            });
+            let public_endpoints =
+                || servers.each_ref().map(|server| query_public_endpoint(server, &client_socket));
+            let [public_endpoint, other_endpoint] = public_endpoints();
+            assert_eq!(public_endpoint, other_endpoint, "two servers see one port");
+            assert_eq!(initial_mappings.len(), 80, "each connection has a port of its own");
+            assert!(initial_mappings.iter().all(|(address, _)| *address == gateway), "{initial_mappings:?}");
+            let (active, standby) = pair.active_and_standby();
+            let dead = pair.lab.member(active);
+            pair.assert_fails_over(standby, &format!("node{active} is killed"), || dead.kill().unwrap());
+            assert_eq!(
+                (nat_mappings(standby), public_endpoints()),
+                (initial_mappings.clone(), [public_endpoint; 2])
+            );
+            pair.assert_stays_active(standby, &format!("node{active} is back"), || {
+                dead.start(&StopFlag::default()).unwrap();
+                wait_in_sync(&pair.lab);
+            });
+            pair.assert_fails_over(active, &format!("the inside cable of node{standby} is out"), || {
+                pair.lab.unplug(pair.lab.member(standby), "inside").unwrap();
+            });
+            pair.assert_stays_active(active, "it is in again", || {
+                pair.lab.plug(pair.lab.member(standby), "inside").unwrap();
+                wait_in_sync(&pair.lab);
+            });
+            pair.assert_fails_over(standby, &format!("node{active} stands still"), || dead.freeze().unwrap());
+            pair.assert_stays_active(standby, "it goes on", || {
+                dead.thaw().unwrap();
+                wait_in_sync(&pair.lab);
+            });
+            assert_eq!((nat_mappings(standby), public_endpoints()), (initial_mappings, [public_endpoint; 2]));
+        }
+    }
 }

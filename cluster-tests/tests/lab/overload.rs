@@ -98,26 +98,6 @@ fn assert_only_client_is_refused(lab: &TestLab, node: LabMember<'_>, user: &Netn
     assert_eq!([busy_address.as_str(), "10.81.1.20"].map(predicts_refusal), [true, false]);
 }
 
-/// Fails if fair share is off by default, if a node does not count its replicas towards it, or if the
-/// operator cannot see which host is refused.
-#[lab_test]
-fn busy_host_locks_nobody_out_across_failover() {
-    // With the default timeout, a busy host's sessions end 3 s after their only reply. On a slow machine, the host
-    // would then keep falling below its share.
-    let lab = start_pair("busy", &format!("{DEFAULT_POLICY}{WATERMARKS_TOML}[timeouts]\nudp = 600\n"));
-    let server = lab.server_v4(ECHO_PORT);
-    let _echoes =
-        (TcpEcho::start(&lab.server(), server).unwrap(), UdpEcho::start(&lab.server(), server).unwrap());
-    let user = add_outside_host(&lab, "user");
-    let mut idle_stream = connect(user.netns(), server, WAIT_TIMEOUT).unwrap();
-    check_echo(&mut idle_stream, b"before", WAIT_TIMEOUT).unwrap();
-
-    assert_only_client_is_refused(&lab, lab.member(1), user.netns(), 30_000..30_010);
-    fail_over_to_node2(&lab);
-    assert_only_client_is_refused(&lab, lab.member(2), user.netns(), 30_010..30_020);
-    check_echo(&mut idle_stream, b"after", WAIT_TIMEOUT).unwrap();
-}
-
 /// Fails if the active node refuses new flows because the standby has no slots for their replicas.
 #[lab_test]
 fn full_standby_stops_nobody() {
@@ -237,59 +217,84 @@ fn raw_client(lab: &TestLab, node: LabMember<'_>) -> RawEndpoint {
     }
 }
 
-/// Fails if forged SYNs fill the server's backlog, if the kernel's TCP or its connection tracking does not
-/// accept the challenge, or if the nodes have different cookie keys.
-#[lab_test]
-fn syn_challenge_protects_server_across_failover() {
-    let policy = DEFAULT_POLICY.replace("name = \"outside\"", "name = \"outside\"\nlimit = \"public\"");
-    let lab = start_pair("synflood", &format!("{policy}{SYN_FLOOD_LIMIT_TOML}"));
-    let server = lab.server_v4(ECHO_PORT);
-    lab.server().set_sysctl("net/ipv4/tcp_syncookies", "0").unwrap();
-    lab.server().set_sysctl("net/core/somaxconn", &SERVER_BACKLOG.to_string()).unwrap();
-    let _echo = TcpEcho::start(&lab.server(), server).unwrap();
+mod smoke {
+    use super::*;
 
-    let (host_behind_nat, _router) = add_host_behind_nat(&lab);
-    let networks = [
-        ClientNetwork::new(&lab.client(), [10, 84, 0]),
-        ClientNetwork::new(host_behind_nat.netns(), [192, 168, 8]),
-    ];
-    // Replies to the forged addresses must vanish, because an ICMP error would clear the server's backlog.
-    lab.client().ip("route add blackhole 10.82.0.0/15").unwrap();
-    for node in [1, 2] {
-        for route in
-            ["10.82.0.0/15 via 10.81.1.10", "10.84.0.0/24 via 10.81.1.10", "10.85.0.0/24 via 10.81.1.20"]
-        {
-            lab.member(node).netns().ip(&format!("route add {route}")).unwrap();
+    /// Fails if fair share is off by default, if a node does not count its replicas towards it, or if the
+    /// operator cannot see which host is refused.
+    #[lab_test]
+    fn busy_host_locks_nobody_out_across_failover() {
+        // With the default timeout, a busy host's sessions end 3 s after their only reply. On a slow machine, the host
+        // would then keep falling below its share.
+        let lab = start_pair("busy", &format!("{DEFAULT_POLICY}{WATERMARKS_TOML}[timeouts]\nudp = 600\n"));
+        let server = lab.server_v4(ECHO_PORT);
+        let _echoes =
+            (TcpEcho::start(&lab.server(), server).unwrap(), UdpEcho::start(&lab.server(), server).unwrap());
+        let user = add_outside_host(&lab, "user");
+        let mut idle_stream = connect(user.netns(), server, WAIT_TIMEOUT).unwrap();
+        check_echo(&mut idle_stream, b"before", WAIT_TIMEOUT).unwrap();
+
+        assert_only_client_is_refused(&lab, lab.member(1), user.netns(), 30_000..30_010);
+        fail_over_to_node2(&lab);
+        assert_only_client_is_refused(&lab, lab.member(2), user.netns(), 30_010..30_020);
+        check_echo(&mut idle_stream, b"after", WAIT_TIMEOUT).unwrap();
+    }
+
+    /// Fails if forged SYNs fill the server's backlog, if the kernel's TCP or its connection tracking does not
+    /// accept the challenge, or if the nodes have different cookie keys.
+    #[lab_test]
+    fn syn_challenge_protects_server_across_failover() {
+        let policy = DEFAULT_POLICY.replace("name = \"outside\"", "name = \"outside\"\nlimit = \"public\"");
+        let lab = start_pair("synflood", &format!("{policy}{SYN_FLOOD_LIMIT_TOML}"));
+        let server = lab.server_v4(ECHO_PORT);
+        lab.server().set_sysctl("net/ipv4/tcp_syncookies", "0").unwrap();
+        lab.server().set_sysctl("net/core/somaxconn", &SERVER_BACKLOG.to_string()).unwrap();
+        let _echo = TcpEcho::start(&lab.server(), server).unwrap();
+
+        let (host_behind_nat, _router) = add_host_behind_nat(&lab);
+        let networks = [
+            ClientNetwork::new(&lab.client(), [10, 84, 0]),
+            ClientNetwork::new(host_behind_nat.netns(), [192, 168, 8]),
+        ];
+        // Replies to the forged addresses must vanish, because an ICMP error would clear the server's backlog.
+        lab.client().ip("route add blackhole 10.82.0.0/15").unwrap();
+        for node in [1, 2] {
+            for route in
+                ["10.82.0.0/15 via 10.81.1.10", "10.84.0.0/24 via 10.81.1.10", "10.85.0.0/24 via 10.81.1.20"]
+            {
+                lab.member(node).netns().ip(&format!("route add {route}")).unwrap();
+            }
         }
+        for network in &networks {
+            wait_until("a client is served before the flood", || network.request_echo(1, server).is_ok());
+        }
+
+        let target = SocketAddrV4::new(lab.plan().server.ipv4.parse().unwrap(), ECHO_PORT);
+        let _flood =
+            Flood::start_spoofed(&lab.client(), Ipv4Addr::new(10, 82, 0, 0), target, FLOOD_SYNS_PER_S)
+                .unwrap();
+        wait_flood_is_challenged(lab.member(1));
+        assert_clients_are_served(&lab, lab.member(1), &networks, 10..30);
+
+        // Get a challenge from node 1, and answer it through node 2. The flood's source ports start at 1024.
+        let send_segment = |client: &RawEndpoint, port: u16, flags: &str, seq: u32| {
+            let segment = RawSegment { flags, seq, ..RawSegment::default() };
+            client.send_tcp((client.ipv4.into(), port), (server.ip(), ECHO_PORT), &segment);
+        };
+        let challenge = (1..=MAX_ATTEMPTS as u16).find_map(|port| {
+            let client = raw_client(&lab, lab.member(1));
+            send_segment(&client, port, "S", 1);
+            client.receive_tcp(port, ATTEMPT_TIMEOUT).filter(|reply| reply.flags == "A")
+        });
+        let challenge = challenge.expect("node1 sends a challenge");
+        fail_over_to_node2(&lab);
+        let (client, answered_before) = (raw_client(&lab, lab.member(2)), answered_challenges(lab.member(2)));
+        wait_until("node2 accepts the cookie of node1", || {
+            send_segment(&client, challenge.destination_port, "R", challenge.ack);
+            answered_challenges(lab.member(2)) > answered_before
+        });
+
+        wait_flood_is_challenged(lab.member(2));
+        assert_clients_are_served(&lab, lab.member(2), &networks, 30..50);
     }
-    for network in &networks {
-        wait_until("a client is served before the flood", || network.request_echo(1, server).is_ok());
-    }
-
-    let target = SocketAddrV4::new(lab.plan().server.ipv4.parse().unwrap(), ECHO_PORT);
-    let _flood =
-        Flood::start_spoofed(&lab.client(), Ipv4Addr::new(10, 82, 0, 0), target, FLOOD_SYNS_PER_S).unwrap();
-    wait_flood_is_challenged(lab.member(1));
-    assert_clients_are_served(&lab, lab.member(1), &networks, 10..30);
-
-    // Get a challenge from node 1, and answer it through node 2. The flood's source ports start at 1024.
-    let send_segment = |client: &RawEndpoint, port: u16, flags: &str, seq: u32| {
-        let segment = RawSegment { flags, seq, ..RawSegment::default() };
-        client.send_tcp((client.ipv4.into(), port), (server.ip(), ECHO_PORT), &segment);
-    };
-    let challenge = (1..=MAX_ATTEMPTS as u16).find_map(|port| {
-        let client = raw_client(&lab, lab.member(1));
-        send_segment(&client, port, "S", 1);
-        client.receive_tcp(port, ATTEMPT_TIMEOUT).filter(|reply| reply.flags == "A")
-    });
-    let challenge = challenge.expect("node1 sends a challenge");
-    fail_over_to_node2(&lab);
-    let (client, answered_before) = (raw_client(&lab, lab.member(2)), answered_challenges(lab.member(2)));
-    wait_until("node2 accepts the cookie of node1", || {
-        send_segment(&client, challenge.destination_port, "R", challenge.ack);
-        answered_challenges(lab.member(2)) > answered_before
-    });
-
-    wait_flood_is_challenged(lab.member(2));
-    assert_clients_are_served(&lab, lab.member(2), &networks, 30..50);
 }

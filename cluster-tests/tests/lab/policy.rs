@@ -7,56 +7,9 @@ use std::time::Duration;
 use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::{TcpEcho, UdpEcho, check_echo, connect, probe_udp_flows};
 
-use crate::common::{WAIT_TIMEOUT, assert_session_expires_when_idle, parse_ip, shared_lab, wait_until};
+use crate::common::{WAIT_TIMEOUT, parse_ip, shared_lab, wait_until};
 
 const DENIED_TIMEOUT: Duration = Duration::from_millis(700);
-
-/// Fails if a denied flow passes, gets a reply, or is not counted.
-#[lab_test]
-fn j1_denied_flows_drop_silently_and_are_counted() {
-    let lab = shared_lab(DEFAULT_POLICY);
-    let before = ["policy_deny", "policy_default"].map(|reason| lab.drop_count(reason).unwrap());
-    for address in [lab.server_v4(9), lab.server_v6(9)] {
-        let _tcp = TcpEcho::start(&lab.server(), address).unwrap();
-        let _udp = UdpEcho::start(&lab.server(), address).unwrap();
-        let error = connect(&lab.client(), address, DENIED_TIMEOUT).expect_err("port 9 is denied");
-        assert_eq!(error.kind(), ErrorKind::TimedOut, "deny is silent: {error}");
-        assert!(
-            probe_udp_flows(&lab.client(), address, 20_000..20_010, 2, DENIED_TIMEOUT).unwrap().is_empty()
-        );
-    }
-    let wait_for_drops = |reason, minimum| {
-        wait_until(reason, || lab.drop_count(reason).unwrap() >= minimum);
-    };
-    wait_for_drops("policy_deny", before[0] + 2 * (1 + 20));
-    // The server may send replies to the client, but may not open connections.
-    let client = SocketAddr::new(parse_ip(&lab.plan().client.ipv4), 7000);
-    let _tcp = TcpEcho::start(&lab.client(), client).unwrap();
-    let error =
-        connect(&lab.server(), client, DENIED_TIMEOUT).expect_err("nothing new from server to client");
-    assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
-    wait_for_drops("policy_default", before[1] + 1);
-}
-
-/// Fails if reject drops packets silently, like deny, so that the client has to time out.
-#[lab_test]
-fn j1_rejected_flows_get_an_error() {
-    let lab = shared_lab(&DEFAULT_POLICY.replace("\"deny\"", "\"reject\""));
-    for address in [lab.server_v4(9), lab.server_v6(9)] {
-        let error = connect(&lab.client(), address, WAIT_TIMEOUT).expect_err("port 9 is rejected");
-        assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{error}");
-        let result = lab.client().run(|| {
-            let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
-            socket.connect(address)?;
-            socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
-            socket.send(b"anybody?")?;
-            socket.recv(&mut [0; 16])
-        });
-        let error = result.unwrap().expect_err("port 9 is rejected");
-        let is_timeout = matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
-        assert!(!is_timeout, "no ICMP error came: {error}");
-    }
-}
 
 /// Fails if a reload has no effect, accepts an invalid file, breaks sessions that the new policy permits, or
 /// keeps a session that it denies.
@@ -172,13 +125,55 @@ fn j10_j11_sessions_are_listed_shown_and_cleared() {
     assert_ne!(recreated[0]["id"], id.as_str(), "an id came back");
 }
 
-/// Fails if an idle session never expires, or if its packets do not restart the timeout.
-#[lab_test]
-fn j2_session_expires_only_when_idle() {
-    let lab = shared_lab(&format!("{DEFAULT_POLICY}\n[timeouts]\nudp = 3\n"));
-    let server = lab.server_v4(7);
-    let _echo = UdpEcho::start(&lab.server(), server).unwrap();
-    let last_sent_at =
-        assert_session_expires_when_idle(&lab, || assert_eq!(lab.count_answered_flows(server, [4000]), 1));
-    assert!(last_sent_at.elapsed() > Duration::from_millis(2900), "it left before its timeout");
+mod smoke {
+    use super::*;
+
+    /// Fails if a denied flow passes, gets a reply, or is not counted.
+    #[lab_test]
+    fn j1_denied_flows_drop_silently_and_are_counted() {
+        let lab = shared_lab(DEFAULT_POLICY);
+        let before = ["policy_deny", "policy_default"].map(|reason| lab.drop_count(reason).unwrap());
+        for address in [lab.server_v4(9), lab.server_v6(9)] {
+            let _tcp = TcpEcho::start(&lab.server(), address).unwrap();
+            let _udp = UdpEcho::start(&lab.server(), address).unwrap();
+            let error = connect(&lab.client(), address, DENIED_TIMEOUT).expect_err("port 9 is denied");
+            assert_eq!(error.kind(), ErrorKind::TimedOut, "deny is silent: {error}");
+            assert!(
+                probe_udp_flows(&lab.client(), address, 20_000..20_010, 2, DENIED_TIMEOUT)
+                    .unwrap()
+                    .is_empty()
+            );
+        }
+        let wait_for_drops = |reason, minimum| {
+            wait_until(reason, || lab.drop_count(reason).unwrap() >= minimum);
+        };
+        wait_for_drops("policy_deny", before[0] + 2 * (1 + 20));
+        // The server may send replies to the client, but may not open connections.
+        let client = SocketAddr::new(parse_ip(&lab.plan().client.ipv4), 7000);
+        let _tcp = TcpEcho::start(&lab.client(), client).unwrap();
+        let error =
+            connect(&lab.server(), client, DENIED_TIMEOUT).expect_err("nothing new from server to client");
+        assert_eq!(error.kind(), ErrorKind::TimedOut, "{error}");
+        wait_for_drops("policy_default", before[1] + 1);
+    }
+
+    /// Fails if reject drops packets silently, like deny, so that the client has to time out.
+    #[lab_test]
+    fn j1_rejected_flows_get_an_error() {
+        let lab = shared_lab(&DEFAULT_POLICY.replace("\"deny\"", "\"reject\""));
+        for address in [lab.server_v4(9), lab.server_v6(9)] {
+            let error = connect(&lab.client(), address, WAIT_TIMEOUT).expect_err("port 9 is rejected");
+            assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{error}");
+            let result = lab.client().run(|| {
+                let socket = UdpSocket::bind(if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
+                socket.connect(address)?;
+                socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
+                socket.send(b"anybody?")?;
+                socket.recv(&mut [0; 16])
+            });
+            let error = result.unwrap().expect_err("port 9 is rejected");
+            let is_timeout = matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
+            assert!(!is_timeout, "no ICMP error came: {error}");
+        }
+    }
 }

@@ -53,27 +53,6 @@ fn queues_added_at_runtime_are_served() {
     assert_all_answered(2, 21_000..21_100);
 }
 
-/// Fails if the node does not follow an MTU that grows beyond one packet buffer and shrinks again.
-#[lab_test]
-fn mtu_changes_are_followed() {
-    let lab = start_lab("mtu", |_| ());
-    for mtu in [3000, 1500] {
-        for (netns, interface) in
-            [(lab.client(), "eth0"), (lab.server(), "eth0"), (lab.node(), "outside"), (lab.node(), "inside")]
-        {
-            netns.ip(&format!("link set {interface} mtu {mtu}")).unwrap();
-        }
-        let size = (mtu - 28).to_string();
-        wait_until(&format!("a packet of {mtu} bytes passes"), || {
-            // The client may have learned a path MTU while only one interface had changed.
-            lab.client().ip("route flush cache").unwrap();
-            let arguments = ["-c", "1", "-W", "1", "-M", "do", "-s", &size, &lab.plan().server.ipv4];
-            run_in(Some(&lab.client()), "ping", &arguments).unwrap().success
-        });
-        wait_until("the node is healthy", || degraded_reasons(&lab).is_empty());
-    }
-}
-
 /// Fails if a detached XDP program is not reattached, or if the event is not counted.
 #[lab_test]
 fn detached_xdp_program_is_reattached() {
@@ -104,4 +83,32 @@ fn node_identifies_as_ipv6_router() {
         let neighbours = run_checked(&server, "ip -6 neigh show dev eth0");
         neighbours.lines().any(|line| line.starts_with(&gateway) && line.contains(" router "))
     });
+}
+
+mod jumbo {
+    use super::*;
+
+    /// Fails if the node does not follow an MTU that grows beyond one packet buffer and shrinks again.
+    #[lab_test]
+    fn mtu_changes_are_followed() {
+        let lab = start_lab("mtu", |_| ());
+        for mtu in [3000, 1500] {
+            for (netns, interface) in [
+                (lab.client(), "eth0"),
+                (lab.server(), "eth0"),
+                (lab.node(), "outside"),
+                (lab.node(), "inside"),
+            ] {
+                netns.ip(&format!("link set {interface} mtu {mtu}")).unwrap();
+            }
+            let size = (mtu - 28).to_string();
+            wait_until(&format!("a packet of {mtu} bytes passes"), || {
+                // The client may have learned a path MTU while only one interface had changed.
+                lab.client().ip("route flush cache").unwrap();
+                let arguments = ["-c", "1", "-W", "1", "-M", "do", "-s", &size, &lab.plan().server.ipv4];
+                run_in(Some(&lab.client()), "ping", &arguments).unwrap().success
+            });
+            wait_until("the node is healthy", || degraded_reasons(&lab).is_empty());
+        }
+    }
 }

@@ -27,29 +27,6 @@ fn run_connections(lab: &TestLab, count: u64) -> ChurnReport {
     report
 }
 
-/// Fails if a reply that arrives before its session's replica is dropped instead of parked, which forces a
-/// SYN retransmission.
-#[lab_test]
-#[ignore = "needs an idle machine: run `make soak`"]
-fn answers_that_are_faster_than_replicas_are_parked() {
-    // Closed sessions occupy slots until they expire, so the table must be large.
-    let lab = start_synced_cluster("delay", 2, |spec| {
-        (spec.routing, spec.capacity) = (Routing::Asymmetric, 100_000)
-    });
-    run_connections(&lab, 50);
-    lab.change_link(1, 2, LinkChange { delay_ms: Some(20.0), ..LinkChange::NO_CHANGE }).unwrap();
-    // Give the nodes time to measure the new link delay.
-    sleep(Duration::from_secs(3));
-    let count = short_or_soak(1_000, 10_000) as u64;
-    let report = run_connections(&lab, count);
-    assert_eq!(report.syn_retransmissions, 0, "with 20 ms each way, of {count}");
-
-    lab.change_link(1, 2, LinkChange { loss_pct: Some(1.0), ..LinkChange::HEAL }).unwrap();
-    let report = run_connections(&lab, count);
-    // A session's creation record spans at most two frames, and is retransmitted within a few milliseconds.
-    assert!(report.syn_retransmissions <= count * 3 / 100, "{} of {count}", report.syn_retransmissions);
-}
-
 /// Fails if the nodes do not converge after a partition: a cleared session reappears, a new session is
 /// missing on the other node, or a live connection is lost.
 #[lab_test]
@@ -152,5 +129,32 @@ fn sessions_converge_over_impaired_link() {
     assert_eq!(sessions.len(), usize::from(flows));
     for session in sessions {
         assert_eq!(session["replicas"].as_array().map(Vec::len), Some(1), "{session}");
+    }
+}
+
+mod soak {
+    use super::*;
+
+    /// Fails if a reply that arrives before its session's replica is dropped instead of parked, which forces a
+    /// SYN retransmission.
+    #[lab_test]
+    #[ignore = "needs an idle machine: run `make soak`"]
+    fn answers_that_are_faster_than_replicas_are_parked() {
+        // Closed sessions occupy slots until they expire, so the table must be large.
+        let lab = start_synced_cluster("delay", 2, |spec| {
+            (spec.routing, spec.capacity) = (Routing::Asymmetric, 100_000)
+        });
+        run_connections(&lab, 50);
+        lab.change_link(1, 2, LinkChange { delay_ms: Some(20.0), ..LinkChange::NO_CHANGE }).unwrap();
+        // Give the nodes time to measure the new link delay.
+        sleep(Duration::from_secs(3));
+        let count = short_or_soak(1_000, 10_000) as u64;
+        let report = run_connections(&lab, count);
+        assert_eq!(report.syn_retransmissions, 0, "with 20 ms each way, of {count}");
+
+        lab.change_link(1, 2, LinkChange { loss_pct: Some(1.0), ..LinkChange::HEAL }).unwrap();
+        let report = run_connections(&lab, count);
+        // A session's creation record spans at most two frames, and is retransmitted within a few milliseconds.
+        assert!(report.syn_retransmissions <= count * 3 / 100, "{} of {count}", report.syn_retransmissions);
     }
 }

@@ -88,35 +88,43 @@ fn alternate_between_nodes(lab: &TestLab) {
     }
 }
 
-/// Fails if asymmetric replies match no session, or if a flow that ECMP moves to another node in one or both
-/// directions stalls. Both are also checked after a node dies and after it returns.
-#[lab_test]
-fn multipath_connections_survive_each_node_failure() {
-    let lab = start_synced_cluster("ways", 3, |spec| {
-        (spec.routing, spec.policy) = (Routing::Asymmetric, Some(rst_check_policy()));
-    });
-    assert_eq!(sequence_check_settings(lab.member(1)), [true, true]);
-    let traffic = BackgroundTraffic::start(&lab);
-    traffic.assert_traffic_flows("at the start", &[]);
-    for round in 0..short_or_soak(2, 12) {
-        let dead = [1, 2, 3][round % 3];
-        let others @ [second, third] = [dead % 3 + 1, (dead + 1) % 3 + 1];
-        let (normal_route, detour_route) = if round % 2 == 0 {
-            (HostRoute::asymmetric(1, 2), HostRoute::asymmetric(second, third))
-        } else {
-            (HostRoute::ecmp(&[1, 2, 3]), HostRoute::ecmp(&others))
-        };
-        lab.set_route(&normal_route).unwrap();
-        traffic.assert_traffic_flows(&format!("round {round}: by {normal_route:?}"), &[]);
-        lab.member(dead).kill().unwrap();
-        lab.set_route(&detour_route).unwrap();
-        traffic.assert_traffic_flows(&format!("round {round}: node{dead} is dead"), &[]);
-        wait_owned_by_others(&lab, second, dead, traffic.connection_count());
-        lab.member(dead).start(&StopFlag::default()).unwrap();
-        wait_in_sync(&lab);
-        lab.set_route(&normal_route).unwrap();
-        traffic.assert_traffic_flows(&format!("round {round}: node{dead} is back"), &[]);
-        wait_sessions_verified(lab.member(second));
+mod smoke {
+    use super::*;
+
+    mod both_hooks {
+        use super::*;
+
+        /// Fails if asymmetric replies match no session, or if a flow that ECMP moves to another node in one or both
+        /// directions stalls. Both are also checked after a node dies and after it returns.
+        #[lab_test]
+        fn multipath_connections_survive_each_node_failure() {
+            let lab = start_synced_cluster("ways", 3, |spec| {
+                (spec.routing, spec.policy) = (Routing::Asymmetric, Some(rst_check_policy()));
+            });
+            assert_eq!(sequence_check_settings(lab.member(1)), [true, true]);
+            let traffic = BackgroundTraffic::start(&lab);
+            traffic.assert_traffic_flows("at the start", &[]);
+            for round in 0..short_or_soak(2, 12) {
+                let dead = [1, 2, 3][round % 3];
+                let others @ [second, third] = [dead % 3 + 1, (dead + 1) % 3 + 1];
+                let (normal_route, detour_route) = if round % 2 == 0 {
+                    (HostRoute::asymmetric(1, 2), HostRoute::asymmetric(second, third))
+                } else {
+                    (HostRoute::ecmp(&[1, 2, 3]), HostRoute::ecmp(&others))
+                };
+                lab.set_route(&normal_route).unwrap();
+                traffic.assert_traffic_flows(&format!("round {round}: by {normal_route:?}"), &[]);
+                lab.member(dead).kill().unwrap();
+                lab.set_route(&detour_route).unwrap();
+                traffic.assert_traffic_flows(&format!("round {round}: node{dead} is dead"), &[]);
+                wait_owned_by_others(&lab, second, dead, traffic.connection_count());
+                lab.member(dead).start(&StopFlag::default()).unwrap();
+                wait_in_sync(&lab);
+                lab.set_route(&normal_route).unwrap();
+                traffic.assert_traffic_flows(&format!("round {round}: node{dead} is back"), &[]);
+                wait_sessions_verified(lab.member(second));
+            }
+            assert!(traffic.forger.sent_count() > 1_000, "{} were forged", traffic.forger.sent_count());
+        }
     }
-    assert!(traffic.forger.sent_count() > 1_000, "{} were forged", traffic.forger.sent_count());
 }

@@ -31,7 +31,7 @@ fn timeout_policy() -> String {
 
 /// Fails if replicas do not report their traffic to the owner often enough, if a new owner misses that
 /// activity, or if a node other than the owner expires a session.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn slow_flows_via_replica_survive_owner_death() {
     let lab = start_synced_cluster("trickle", 3, |spec| spec.policy = Some(timeout_policy()));
     let flow_spec = |number: u16| {

@@ -151,45 +151,6 @@ fn f4_overlapping_entries_obey_precedence() {
     assert!(output.contains("warning") && output.contains("entries 1 and 9 overlap"), "{output}");
 }
 
-/// Each precedence level of F5 is tested with a flow that all lower levels also match. Fails if two levels
-/// are swapped, or if `session show` names the wrong one.
-#[lab_test]
-fn f5_most_specific_setting_wins() {
-    let (head, tail) = DEFAULT_POLICY.rsplit_once("[[rule]]").unwrap();
-    let mut rules = String::new();
-    for (name, port, timeout) in [("own-timeout", 7001, "inactivity_timeout = 401\n"), ("plain", 7002, "")] {
-        append_application(&mut rules, name, "udp", port);
-        rules += timeout;
-        append_rule(&mut rules, name, ["any", "any", name], "permit");
-        rules += "session_ttl = 402\n\n";
-    }
-    let ttls = port_entry_toml(3, 0, Some((7001, 7003)), 403) + "[session_ttl]\ndefault = 404\n";
-    // Put the TOML table before its array entries.
-    let (entries, default) = ttls.split_once("[session_ttl]").unwrap();
-    let policy = format!("{head}{rules}[[rule]]{tail}\n[session_ttl]{default}{entries}");
-    let lab = shared_lab(&policy);
-    let pair = open_raw_endpoints_without_sessions(&lab);
-    for port in 7001..=7004 {
-        send_udp(&pair, 4000, port);
-    }
-    assert_eq!(timeout_and_source(&lab, "udp", 7001), expected_ttl(401.0, "application"));
-    assert_eq!(timeout_and_source(&lab, "udp", 7002), expected_ttl(402.0, "rule"));
-    assert_eq!(timeout_and_source(&lab, "udp", 7003), expected_ttl(403.0, "session_ttl.port 3"));
-    assert_eq!(timeout_and_source(&lab, "udp", 7004), expected_ttl(60.0, "protocol"));
-    let _open =
-        [open_tcp_connection(&lab, 80), open_tcp_connection(&lab, 8080), open_tcp_connection(&lab, 7003)];
-    assert_eq!(timeout_and_source(&lab, "tcp", 80), expected_ttl(404.0, "session_ttl.default"));
-    assert_eq!(timeout_and_source(&lab, "tcp", 7003), expected_ttl(403.0, "session_ttl.port 3"));
-    // Without the default, a predefined application's timeout applies, and then the protocol's.
-    std::fs::write(&lab.plan().nodes[0].policy_path, policy.replace("default = 404\n", "")).unwrap();
-    lab.json(&["policy", "reload"]).unwrap();
-    lab.json(&["--yes", "session", "clear", "--protocol", "tcp"]).unwrap();
-    drop(_open);
-    let _open = [open_tcp_connection(&lab, 80), open_tcp_connection(&lab, 8080)];
-    assert_eq!(timeout_and_source(&lab, "tcp", 80), expected_ttl(300.0, "predefined application"));
-    assert_eq!(timeout_and_source(&lab, "tcp", 8080), expected_ttl(1800.0, "protocol"));
-}
-
 /// Fails if a session with the timeout `never` expires, is shown with a number or survives a clear. Also
 /// fails if such sessions exceed their share of the table, or if those over the cap are not counted.
 #[lab_test]
@@ -278,4 +239,49 @@ fn f7_changed_timeout_applies_on_next_packet() {
         expected_ttl(500.0, "protocol"),
         "a live one that is silent"
     );
+}
+
+mod smoke {
+    use super::*;
+
+    /// Each precedence level of F5 is tested with a flow that all lower levels also match. Fails if two levels
+    /// are swapped, or if `session show` names the wrong one.
+    #[lab_test]
+    fn f5_most_specific_setting_wins() {
+        let (head, tail) = DEFAULT_POLICY.rsplit_once("[[rule]]").unwrap();
+        let mut rules = String::new();
+        for (name, port, timeout) in
+            [("own-timeout", 7001, "inactivity_timeout = 401\n"), ("plain", 7002, "")]
+        {
+            append_application(&mut rules, name, "udp", port);
+            rules += timeout;
+            append_rule(&mut rules, name, ["any", "any", name], "permit");
+            rules += "session_ttl = 402\n\n";
+        }
+        let ttls = port_entry_toml(3, 0, Some((7001, 7003)), 403) + "[session_ttl]\ndefault = 404\n";
+        // Put the TOML table before its array entries.
+        let (entries, default) = ttls.split_once("[session_ttl]").unwrap();
+        let policy = format!("{head}{rules}[[rule]]{tail}\n[session_ttl]{default}{entries}");
+        let lab = shared_lab(&policy);
+        let pair = open_raw_endpoints_without_sessions(&lab);
+        for port in 7001..=7004 {
+            send_udp(&pair, 4000, port);
+        }
+        assert_eq!(timeout_and_source(&lab, "udp", 7001), expected_ttl(401.0, "application"));
+        assert_eq!(timeout_and_source(&lab, "udp", 7002), expected_ttl(402.0, "rule"));
+        assert_eq!(timeout_and_source(&lab, "udp", 7003), expected_ttl(403.0, "session_ttl.port 3"));
+        assert_eq!(timeout_and_source(&lab, "udp", 7004), expected_ttl(60.0, "protocol"));
+        let _open =
+            [open_tcp_connection(&lab, 80), open_tcp_connection(&lab, 8080), open_tcp_connection(&lab, 7003)];
+        assert_eq!(timeout_and_source(&lab, "tcp", 80), expected_ttl(404.0, "session_ttl.default"));
+        assert_eq!(timeout_and_source(&lab, "tcp", 7003), expected_ttl(403.0, "session_ttl.port 3"));
+        // Without the default, a predefined application's timeout applies, and then the protocol's.
+        std::fs::write(&lab.plan().nodes[0].policy_path, policy.replace("default = 404\n", "")).unwrap();
+        lab.json(&["policy", "reload"]).unwrap();
+        lab.json(&["--yes", "session", "clear", "--protocol", "tcp"]).unwrap();
+        drop(_open);
+        let _open = [open_tcp_connection(&lab, 80), open_tcp_connection(&lab, 8080)];
+        assert_eq!(timeout_and_source(&lab, "tcp", 80), expected_ttl(300.0, "predefined application"));
+        assert_eq!(timeout_and_source(&lab, "tcp", 8080), expected_ttl(1800.0, "protocol"));
+    }
 }

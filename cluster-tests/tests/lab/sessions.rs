@@ -10,7 +10,9 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::{TcpEcho, UdpEcho, check_echo, connect};
 
 use crate::common::raw::{NO_PACKET_TIMEOUT, ipv4_addresses, open_raw_endpoints_without_sessions};
-use crate::common::{TestLab, WAIT_TIMEOUT, send_sigint, shared_lab, start_lab, wait_for};
+use crate::common::{
+    HALF_DEFAULT_UDP_TIMEOUT_S, TestLab, WAIT_TIMEOUT, send_sigint, shared_lab, start_lab, wait_for,
+};
 
 /// A custom application for UDP port 7777, and a rule that permits it and the predefined `dns` by name.
 const APPLICATIONS_TOML: &str = r#"
@@ -377,7 +379,7 @@ fn j11_watch_reports_end_reason() {
     assert_eq!(watch.next_event()["event"], "created");
     let ended = watch.next_event();
     assert_eq!((&ended["event"], &ended["reason"]), (&"ended".into(), &"aged".into()));
-    assert!(ended["duration_s"].as_f64() >= Some(1.0), "{ended}");
+    assert!((1.0..HALF_DEFAULT_UDP_TIMEOUT_S).contains(&ended["duration_s"].as_f64().unwrap()), "{ended}");
     assert_eq!(watch.interrupt(), Some(0));
 }
 

@@ -63,16 +63,6 @@ fn restart_with_hook(lab: &mut TestLab, hook: &str) {
     lab.restart_daemon(&StopFlag::default()).unwrap();
 }
 
-#[lab_test]
-fn default_veth_forwards_gso_packets_whole() {
-    let lab = tc_lab("tcgso");
-    assert_bulk_tcp_is_offloaded(&lab);
-    assert!(outside_events(&lab, "pass_to_cut") < 100, "most GSO packets were segmented");
-    let status = lab.tidegate(&["status"]).unwrap();
-    assert!(status.success && status.stdout.contains("TC mode: outside, inside"), "{}", status.stdout);
-    assert_eq!(outside_port(&lab)["note"], Value::Null);
-}
-
 /// The inside port stays native, so the fast path must work between the two hooks.
 #[lab_test]
 fn key_forces_either_hook() {
@@ -252,4 +242,18 @@ fn restarted_peer_is_redundant_only_with_open_ports() {
         let ports = lab.member(1).get("/v1/ports").unwrap();
         assert!(ports["ports"].as_array().unwrap().iter().all(|port| port["state"] == "up"), "{ports:#}");
     });
+}
+
+mod smoke {
+    use super::*;
+
+    #[lab_test]
+    fn default_veth_forwards_gso_packets_whole() {
+        let lab = tc_lab("tcgso");
+        assert_bulk_tcp_is_offloaded(&lab);
+        assert!(outside_events(&lab, "pass_to_cut") < 100, "most GSO packets were segmented");
+        let status = lab.tidegate(&["status"]).unwrap();
+        assert!(status.success && status.stdout.contains("TC mode: outside, inside"), "{}", status.stdout);
+        assert_eq!(outside_port(&lab)["note"], Value::Null);
+    }
 }

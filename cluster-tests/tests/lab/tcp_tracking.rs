@@ -47,6 +47,7 @@ fn j4_handshake_packets_restart_initial_timeout() {
     reload_policy(&lab, DEFAULT_POLICY, "[tcp]\ninitial_timeout = 4");
     let short = ScriptedConnection::new(&lab, &pair, 6002);
     short.assert_forwarded(Client, "S", CLIENT_ISN, 0, 0);
+    assert_eq!(short.state_and_timeout().1, 4.0);
     short.wait_session_removed();
     short.assert_dropped(Server, "SA", SERVER_ISN, CLIENT_NXT, 0, "tcp_no_session");
 }
@@ -194,51 +195,6 @@ fn j7_strict_syn_check_refuses_early_payload() {
     strict.assert_forwarded(Server, "A", SERVER_NXT, CLIENT_NXT + 20, 20);
 }
 
-/// Fails if either setting of `sequence_check` is ignored, if an out-of-window segment changes the session's
-/// state, or if legitimate keepalives, window probes or late data are dropped.
-#[lab_test]
-fn j7_sequence_check_drops_out_of_window_segments() {
-    let lab = shared_lab(DEFAULT_POLICY);
-    let pair = open_raw_endpoints(&lab);
-    let (window, far_back) = (u32::from(ADVERTISED_WINDOW), 1_000_000);
-    let out_of_window = [
-        ("A", CLIENT_NXT + window + 1, SERVER_NXT, 10),
-        ("A", CLIENT_NXT.wrapping_sub(far_back), SERVER_NXT, 10),
-        ("A", CLIENT_NXT, SERVER_NXT + 1, 10),
-        ("A", CLIENT_NXT, SERVER_NXT.wrapping_sub(far_back), 10),
-        ("AF", CLIENT_NXT + window + 1, SERVER_NXT, 0),
-        ("SA", 77, SERVER_NXT + 5, 0),
-    ];
-    let checked = ScriptedConnection::new(&lab, &pair, 6000);
-    checked.connect();
-    for (flags, seq, ack, len) in out_of_window {
-        if flags == "SA" {
-            checked.assert_forwarded(Client, flags, seq, ack, len);
-        } else {
-            checked.assert_dropped(Client, flags, seq, ack, len, "tcp_out_of_window");
-        }
-        assert_eq!(checked.state_and_timeout(), ("established".into(), 1800.0));
-    }
-    for (flags, seq, ack, len) in [
-        ("A", CLIENT_NXT - 1, SERVER_NXT, 0),
-        ("A", CLIENT_NXT - 1, SERVER_NXT, 1),
-        ("A", CLIENT_NXT + 500, SERVER_NXT, 10),
-        ("A", CLIENT_NXT, SERVER_NXT, 500),
-        ("AU", CLIENT_NXT + 510, SERVER_NXT, 1),
-    ] {
-        checked.assert_forwarded(Client, flags, seq, ack, len);
-    }
-    checked.assert_forwarded(Server, "A", SERVER_NXT, CLIENT_NXT + 511, 10);
-
-    reload_policy(&lab, DEFAULT_POLICY, "[tcp]\nsequence_check = false");
-    let unchecked = ScriptedConnection::new(&lab, &pair, 6001);
-    unchecked.connect();
-    for (flags, seq, ack, len) in out_of_window {
-        unchecked.assert_forwarded(Client, flags, seq, ack, len);
-        assert_eq!(unchecked.state_and_timeout(), ("established".into(), 1800.0), "{flags} {seq} {ack}");
-    }
-}
-
 /// Fails if either setting of `rst_sequence_check` is ignored, or if an inexact RST closes the session.
 #[lab_test]
 fn j7_rst_sequence_check_drops_out_of_window() {
@@ -361,5 +317,54 @@ fn j7_lossy_connections_pass_window_checks() {
     }
     for reason in ["tcp_out_of_window", "tcp_rst_out_of_window"] {
         assert_eq!(lab.drop_count(reason).unwrap(), 0, "{reason}");
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if either setting of `sequence_check` is ignored, if an out-of-window segment changes the session's
+    /// state, or if legitimate keepalives, window probes or late data are dropped.
+    #[lab_test]
+    fn j7_sequence_check_drops_out_of_window_segments() {
+        let lab = shared_lab(DEFAULT_POLICY);
+        let pair = open_raw_endpoints(&lab);
+        let (window, far_back) = (u32::from(ADVERTISED_WINDOW), 1_000_000);
+        let out_of_window = [
+            ("A", CLIENT_NXT + window + 1, SERVER_NXT, 10),
+            ("A", CLIENT_NXT.wrapping_sub(far_back), SERVER_NXT, 10),
+            ("A", CLIENT_NXT, SERVER_NXT + 1, 10),
+            ("A", CLIENT_NXT, SERVER_NXT.wrapping_sub(far_back), 10),
+            ("AF", CLIENT_NXT + window + 1, SERVER_NXT, 0),
+            ("SA", 77, SERVER_NXT + 5, 0),
+        ];
+        let checked = ScriptedConnection::new(&lab, &pair, 6000);
+        checked.connect();
+        for (flags, seq, ack, len) in out_of_window {
+            if flags == "SA" {
+                checked.assert_forwarded(Client, flags, seq, ack, len);
+            } else {
+                checked.assert_dropped(Client, flags, seq, ack, len, "tcp_out_of_window");
+            }
+            assert_eq!(checked.state_and_timeout(), ("established".into(), 1800.0));
+        }
+        for (flags, seq, ack, len) in [
+            ("A", CLIENT_NXT - 1, SERVER_NXT, 0),
+            ("A", CLIENT_NXT - 1, SERVER_NXT, 1),
+            ("A", CLIENT_NXT + 500, SERVER_NXT, 10),
+            ("A", CLIENT_NXT, SERVER_NXT, 500),
+            ("AU", CLIENT_NXT + 510, SERVER_NXT, 1),
+        ] {
+            checked.assert_forwarded(Client, flags, seq, ack, len);
+        }
+        checked.assert_forwarded(Server, "A", SERVER_NXT, CLIENT_NXT + 511, 10);
+
+        reload_policy(&lab, DEFAULT_POLICY, "[tcp]\nsequence_check = false");
+        let unchecked = ScriptedConnection::new(&lab, &pair, 6001);
+        unchecked.connect();
+        for (flags, seq, ack, len) in out_of_window {
+            unchecked.assert_forwarded(Client, flags, seq, ack, len);
+            assert_eq!(unchecked.state_and_timeout(), ("established".into(), 1800.0), "{flags} {seq} {ack}");
+        }
     }
 }

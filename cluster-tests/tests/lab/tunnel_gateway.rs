@@ -12,7 +12,7 @@ use crate::common::gateway::{
     ChildGuard, GatewayLab, PASSWORD, STAFF_GROUP_TOML, WEB_SERVER_URL, gateway_policy,
 };
 use crate::common::replication::wait_in_sync;
-use crate::common::{sleep, wait_until};
+use crate::common::{now, sleep, wait_until};
 
 /// Fails if an app gets no tunnel or is not grouped into its federation, if a full tunnel cannot reach what
 /// the policy permits, if an app reaches more than its targets, or if a client can spoof another's address.
@@ -82,57 +82,6 @@ fn third_party_client_gets_tunnel() {
     assert!(lines.len() == 2 && lines[1]["from"] == "10.81.2.10", "{}{}", client.stdout, client.stderr);
 }
 
-/// Fails if a download breaks when the gateway's node dies, or if the client must send its password again.
-#[lab_test]
-fn download_survives_failover_without_new_login() {
-    let gateway = GatewayLab::start("gwkill", STAFF_GROUP_TOML);
-    let app = gateway.connect_app("backup", 21, &[]);
-    let (file, download_path) =
-        (gateway.credentials.file_path("large"), gateway.credentials.file_path("got"));
-    run_in(None, "dd", &["if=/dev/urandom", &format!("of={}", file.display()), "bs=1M", "count=48"]).unwrap();
-    let mut curl = app.host.netns().command("curl");
-    curl.args(["--silent", "--fail", "--limit-rate", "8M", "--output"])
-        .arg(&download_path)
-        .arg(format!("{WEB_SERVER_URL}/large"));
-    let mut download = ChildGuard(curl.spawn().unwrap());
-    let downloaded_bytes = || std::fs::metadata(&download_path).map_or(0, |file| file.len());
-    wait_until("some of it has come", || downloaded_bytes() > 8 << 20);
-    let (active_node, before) = (gateway.active_node(), gateway.authentication_count("password", "accepted"));
-    assert_eq!(before, 1);
-    gateway.lab.member(active_node).kill().unwrap();
-    let reconnect_event = app.client.wait_event("up");
-    println!(
-        "killed after {} MiB; the tunnel was away for {} s",
-        downloaded_bytes() >> 20,
-        reconnect_event["away_s"]
-    );
-    assert_eq!(
-        (&reconnect_event["by_token"], &reconnect_event["tunnel"]["addresses"]),
-        (&true.into(), &app.up_event["tunnel"]["addresses"])
-    );
-    wait_until("the download ends", || download.0.try_wait().unwrap().is_some());
-    assert!(download.0.wait().unwrap().success());
-    let sha256sum =
-        |path: &std::path::Path| run_in(None, "sha256sum", &[&path.display().to_string()]).unwrap().stdout;
-    assert_eq!(sha256sum(&file)[..64], sha256sum(&download_path)[..64]);
-    let survivor_status = gateway.lab.member(3 - active_node).json(&["gateway", "show"]).unwrap();
-    let count = |method: &str| {
-        let entries = survivor_status["authentications"].as_array().unwrap();
-        entries.iter().filter(|it| it["means"] == method).filter_map(|it| it["count"].as_u64()).sum::<u64>()
-    };
-    // The count can exceed one, because a client that gets no reply presents its token again.
-    assert!(count("password") == 0 && count("token") > 0, "{survivor_status}");
-
-    // The first node returns and takes the gateway back. The client must again reconnect by token.
-    gateway.lab.member(active_node).start(&StopFlag::default()).unwrap();
-    wait_in_sync(&gateway.lab);
-    gateway.lab.member(1).switch_over(gateway.lab.member(active_node)).unwrap();
-    assert_eq!(app.client.wait_event("up")["by_token"], true);
-    wait_until("pages come through the first node", || {
-        app.curl(&[&format!("{WEB_SERVER_URL}/page")]).is_some()
-    });
-}
-
 /// Fails if a gateway timer does not fire, so that a silent client keeps its tunnel, its session never
 /// expires, or the token of an expired session is accepted.
 #[lab_test]
@@ -143,7 +92,9 @@ fn silent_client_loses_tunnel_then_session() {
     gateway.wait_federation_state("cached");
     let process = ProcessId::from_pid(app.client.process.0.id() as i32).unwrap();
     process.signal(nix::sys::signal::Signal::SIGSTOP);
+    let silent_since = now();
     gateway.wait_federation_state("dormant");
+    assert!(silent_since.elapsed().as_secs() < 30, "`dpd` was ignored; its default is 60 s");
     assert_eq!(gateway.first_federation().unwrap()["apps"][0]["connected"], false);
     process.signal(nix::sys::signal::Signal::SIGCONT);
     assert_eq!(app.client.wait_event("up")["by_token"], true);
@@ -193,5 +144,67 @@ fn clients_reconnect_after_gateway_restart() {
     let new_app = gateway.connect_app("maps", 22, &[]);
     for app in [&old_app, &new_app] {
         wait_until("its tunnel carries packets", || app.curl(&[&format!("{WEB_SERVER_URL}/page")]).is_some());
+    }
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if a download breaks when the gateway's node dies, or if the client must send its password again.
+    #[lab_test]
+    fn download_survives_failover_without_new_login() {
+        let gateway = GatewayLab::start("gwkill", STAFF_GROUP_TOML);
+        let app = gateway.connect_app("backup", 21, &[]);
+        let (file, download_path) =
+            (gateway.credentials.file_path("large"), gateway.credentials.file_path("got"));
+        run_in(None, "dd", &["if=/dev/urandom", &format!("of={}", file.display()), "bs=1M", "count=48"])
+            .unwrap();
+        let mut curl = app.host.netns().command("curl");
+        curl.args(["--silent", "--fail", "--limit-rate", "8M", "--output"])
+            .arg(&download_path)
+            .arg(format!("{WEB_SERVER_URL}/large"));
+        let mut download = ChildGuard(curl.spawn().unwrap());
+        let downloaded_bytes = || std::fs::metadata(&download_path).map_or(0, |file| file.len());
+        wait_until("some of it has come", || downloaded_bytes() > 8 << 20);
+        let (active_node, before) =
+            (gateway.active_node(), gateway.authentication_count("password", "accepted"));
+        assert_eq!(before, 1);
+        gateway.lab.member(active_node).kill().unwrap();
+        let reconnect_event = app.client.wait_event("up");
+        println!(
+            "killed after {} MiB; the tunnel was away for {} s",
+            downloaded_bytes() >> 20,
+            reconnect_event["away_s"]
+        );
+        assert_eq!(
+            (&reconnect_event["by_token"], &reconnect_event["tunnel"]["addresses"]),
+            (&true.into(), &app.up_event["tunnel"]["addresses"])
+        );
+        wait_until("the download ends", || download.0.try_wait().unwrap().is_some());
+        assert!(download.0.wait().unwrap().success());
+        let sha256sum = |path: &std::path::Path| {
+            run_in(None, "sha256sum", &[&path.display().to_string()]).unwrap().stdout
+        };
+        assert_eq!(sha256sum(&file)[..64], sha256sum(&download_path)[..64]);
+        let survivor_status = gateway.lab.member(3 - active_node).json(&["gateway", "show"]).unwrap();
+        let count = |method: &str| {
+            let entries = survivor_status["authentications"].as_array().unwrap();
+            entries
+                .iter()
+                .filter(|it| it["means"] == method)
+                .filter_map(|it| it["count"].as_u64())
+                .sum::<u64>()
+        };
+        // The count can exceed one, because a client that gets no reply presents its token again.
+        assert!(count("password") == 0 && count("token") > 0, "{survivor_status}");
+
+        // The first node returns and takes the gateway back. The client must again reconnect by token.
+        gateway.lab.member(active_node).start(&StopFlag::default()).unwrap();
+        wait_in_sync(&gateway.lab);
+        gateway.lab.member(1).switch_over(gateway.lab.member(active_node)).unwrap();
+        assert_eq!(app.client.wait_event("up")["by_token"], true);
+        wait_until("pages come through the first node", || {
+            app.curl(&[&format!("{WEB_SERVER_URL}/page")]).is_some()
+        });
     }
 }

@@ -212,125 +212,140 @@ pub(crate) fn release_binaries() -> [PathBuf; 2] {
     [older.into(), find_binary("tidegate", "TIDEGATE_BIN").unwrap()]
 }
 
-/// Fails if a joining member assumes that the cluster uses its own newest format. It and the older members
-/// would reject each other, and it would never get a policy.
-#[lab_test]
-#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
-fn members_of_two_releases_join_one_cluster() {
-    let [older, newer] = release_binaries();
-    let lab = start_lab("newcomers", |spec| {
-        (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (3, true, false, 10_000);
-    });
-    for member in lab.members() {
-        member.terminate().unwrap();
-        let is_older = [1, 3].contains(&member.number());
-        member.spawn_binary(if is_older { older.clone() } else { newer.clone() }).unwrap();
-    }
-    lab.members().for_each(|member| member.wait_alive(&StopFlag::default()).unwrap());
-    lab.member(1).init_cluster("newcomers").unwrap();
-    let initial_format = cluster_format(lab.member(1));
-    for (number, issuer) in [(WITNESS, 1), (2, 1), (3, 2)] {
-        let token = lab.member(issuer).create_token(lab.member(number)).unwrap();
-        lab.member(number).join_cluster(&token).unwrap();
-    }
-    wait_converged(&lab);
-    apply_policy_with_retry(lab.member(2), &numbered_policy(1));
-    for node in [1, 2, 3] {
-        wait_enforced(lab.member(node), &numbered_policy(1));
-    }
-    assert!(
-        lab.members().all(|member| cluster_format(member) == initial_format),
-        "the older ones know no other format"
-    );
-}
+mod two_releases {
+    use super::*;
 
-/// Fails if members of two releases enforce different policies, lose a connection or declare each other dead.
-/// Also fails if the newer release uses features that the older one does not support, or if the format is not
-/// raised after the last upgrade.
-#[lab_test]
-#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
-fn members_of_two_releases_keep_cluster_running() {
-    let [older, newer] = release_binaries();
-    for first in [1, 2] {
-        let second = 3 - first;
-        let lab = start_lab(&format!("mixed{first}"), |spec| {
-            (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (2, true, false, 10_000);
+    /// Fails if a joining member assumes that the cluster uses its own newest format. It and the older members
+    /// would reject each other, and it would never get a policy.
+    #[lab_test]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+    fn members_of_two_releases_join_one_cluster() {
+        let [older, newer] = release_binaries();
+        let lab = start_lab("newcomers", |spec| {
+            (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (3, true, false, 10_000);
         });
         for member in lab.members() {
             member.terminate().unwrap();
+            let is_older = [1, 3].contains(&member.number());
+            member.spawn_binary(if is_older { older.clone() } else { newer.clone() }).unwrap();
         }
-        lab.members().for_each(|member| member.spawn_binary(older.clone()).unwrap());
         lab.members().for_each(|member| member.wait_alive(&StopFlag::default()).unwrap());
-        lab.form_cluster(&StopFlag::default(), |_| ()).unwrap();
+        lab.member(1).init_cluster("newcomers").unwrap();
+        let initial_format = cluster_format(lab.member(1));
+        for (number, issuer) in [(WITNESS, 1), (2, 1), (3, 2)] {
+            let token = lab.member(issuer).create_token(lab.member(number)).unwrap();
+            lab.member(number).join_cluster(&token).unwrap();
+        }
         wait_converged(&lab);
-        let initial_format = cluster_format(lab.member(first));
-        // Between installing the package and restarting the daemon, the new CLI talks to the old daemon.
-        assert_eq!(lab.member(first).json(&["status"]).unwrap()["cluster"]["quorum"], true);
-
-        upgrade_member(&lab, first, &newer);
-        let before = peer_down_count(&lab);
-        for (number, via) in [(1, first), (2, second)] {
-            apply_policy_with_retry(lab.member(via), &numbered_policy(number));
-            for node in [1, 2] {
-                wait_enforced(lab.member(node), &numbered_policy(number));
-            }
+        apply_policy_with_retry(lab.member(2), &numbered_policy(1));
+        for node in [1, 2, 3] {
+            wait_enforced(lab.member(node), &numbered_policy(1));
         }
-        let is_format_outdated = initial_format < Some(NEWEST_POLICY_FORMAT.0.into());
-        if is_format_outdated {
-            assert_newest_keys_are_refused(lab.member(first), &format!("node{second}"));
-        }
-        if initial_format < Some(6) {
-            let refused = lab.member(first).tidegate(&["block", "192.0.2.1"]).unwrap();
-            assert!(
-                refused.code == Some(4) && refused.stderr.contains("format version 6"),
-                "{}",
-                refused.stderr
-            );
-            let redirect = "[[destination_nat]]\nname = 'dns'\ndestination = 'any'\naddress = '10.0.2.53'\n";
-            let refused =
-                apply_policy(lab.member(first), &format!("{DEFAULT_POLICY}\n{redirect}"), &[]).unwrap_err();
-            assert!(refused.code == Some(4) && refused.stderr.contains("format version 6"), "{refused:?}");
-        }
-        assert_eq!(cluster_format(lab.member(first)), initial_format);
-        assert_eq!(peer_down_count(&lab), before, "a node was taken for dead");
-        check_failover_of_each_node(&lab, |node| if node == first { newer.clone() } else { older.clone() });
-
-        upgrade_member(&lab, second, &newer);
-        apply_policy_with_retry(lab.member(second), &numbered_policy(3));
-        check_failover_of_each_node(&lab, |_| newer.clone());
-        assert_eq!(cluster_format(lab.member(first)), initial_format, "the witness is of the older release");
-        if is_format_outdated {
-            assert_newest_keys_are_refused(lab.member(first), "witness");
-        }
-        upgrade_member(&lab, WITNESS, &newer);
-        wait_newest_format(lab.member(first));
-        apply_policy_with_retry(lab.member(first), &newest_format_policy());
-        for node in [1, 2] {
-            wait_enforced(lab.member(node), &newest_format_policy());
-        }
-        check_failover_of_each_node(&lab, |_| newer.clone());
+        assert!(
+            lab.members().all(|member| cluster_format(member) == initial_format),
+            "the older ones know no other format"
+        );
     }
-}
 
-/// Fails if a program that one release has left on a default veth keeps the other from forwarding.
-#[lab_test]
-#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
-fn members_of_two_releases_hand_over_default_interfaces() {
-    let [older, newer] = release_binaries();
-    let lab = start_lab("hooks", |spec| spec.uses_tc = true);
-    let (node, flow) =
-        (lab.member(1), lab.start_numbered_flow(lab.server_v4(4000), Duration::from_millis(2)));
-    for (binary, releases_first) in [(&older, true), (&newer, false), (&older, false), (&newer, false)] {
-        node.kill().unwrap();
-        if releases_first {
-            assert!(node.tidegate(&["port", "release", "--keep-rules"]).unwrap().success);
-            assert!(!node.netns().ip("link").unwrap().contains("tgcut"));
+    /// Fails if members of two releases enforce different policies, lose a connection or declare each other dead.
+    /// Also fails if the newer release uses features that the older one does not support, or if the format is not
+    /// raised after the last upgrade.
+    #[lab_test]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+    fn members_of_two_releases_keep_cluster_running() {
+        let [older, newer] = release_binaries();
+        for first in [1, 2] {
+            let second = 3 - first;
+            let lab = start_lab(&format!("mixed{first}"), |spec| {
+                (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (2, true, false, 10_000);
+            });
+            for member in lab.members() {
+                member.terminate().unwrap();
+            }
+            lab.members().for_each(|member| member.spawn_binary(older.clone()).unwrap());
+            lab.members().for_each(|member| member.wait_alive(&StopFlag::default()).unwrap());
+            lab.form_cluster(&StopFlag::default(), |_| ()).unwrap();
+            wait_converged(&lab);
+            let initial_format = cluster_format(lab.member(first));
+            // Between installing the package and restarting the daemon, the new CLI talks to the old daemon.
+            assert_eq!(lab.member(first).json(&["status"]).unwrap()["cluster"]["quorum"], true);
+
+            upgrade_member(&lab, first, &newer);
+            let before = peer_down_count(&lab);
+            for (number, via) in [(1, first), (2, second)] {
+                apply_policy_with_retry(lab.member(via), &numbered_policy(number));
+                for node in [1, 2] {
+                    wait_enforced(lab.member(node), &numbered_policy(number));
+                }
+            }
+            let is_format_outdated = initial_format < Some(NEWEST_POLICY_FORMAT.0.into());
+            if is_format_outdated {
+                assert_newest_keys_are_refused(lab.member(first), &format!("node{second}"));
+            }
+            if initial_format < Some(6) {
+                let refused = lab.member(first).tidegate(&["block", "192.0.2.1"]).unwrap();
+                assert!(
+                    refused.code == Some(4) && refused.stderr.contains("format version 6"),
+                    "{}",
+                    refused.stderr
+                );
+                let redirect =
+                    "[[destination_nat]]\nname = 'dns'\ndestination = 'any'\naddress = '10.0.2.53'\n";
+                let refused = apply_policy(lab.member(first), &format!("{DEFAULT_POLICY}\n{redirect}"), &[])
+                    .unwrap_err();
+                assert!(
+                    refused.code == Some(4) && refused.stderr.contains("format version 6"),
+                    "{refused:?}"
+                );
+            }
+            assert_eq!(cluster_format(lab.member(first)), initial_format);
+            assert_eq!(peer_down_count(&lab), before, "a node was taken for dead");
+            check_failover_of_each_node(
+                &lab,
+                |node| if node == first { newer.clone() } else { older.clone() },
+            );
+
+            upgrade_member(&lab, second, &newer);
+            apply_policy_with_retry(lab.member(second), &numbered_policy(3));
+            check_failover_of_each_node(&lab, |_| newer.clone());
+            assert_eq!(
+                cluster_format(lab.member(first)),
+                initial_format,
+                "the witness is of the older release"
+            );
+            if is_format_outdated {
+                assert_newest_keys_are_refused(lab.member(first), "witness");
+            }
+            upgrade_member(&lab, WITNESS, &newer);
+            wait_newest_format(lab.member(first));
+            apply_policy_with_retry(lab.member(first), &newest_format_policy());
+            for node in [1, 2] {
+                wait_enforced(lab.member(node), &newest_format_policy());
+            }
+            check_failover_of_each_node(&lab, |_| newer.clone());
         }
-        node.spawn_binary(binary.clone()).unwrap();
-        node.wait_alive(&StopFlag::default()).unwrap();
-        let next = flow.next_sequence();
-        wait_until("the flow goes on", || flow.received_since(next) > 100);
-        let gateway = ["-c", "1", "-w", "10", &lab.plan().gateways.outside.ipv4];
-        assert!(tidegate_lab::sys::run_in(Some(&lab.client()), "ping", &gateway).unwrap().success);
+    }
+
+    /// Fails if a program that one release has left on a default veth keeps the other from forwarding.
+    #[lab_test]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+    fn members_of_two_releases_hand_over_default_interfaces() {
+        let [older, newer] = release_binaries();
+        let lab = start_lab("hooks", |spec| spec.uses_tc = true);
+        let (node, flow) =
+            (lab.member(1), lab.start_numbered_flow(lab.server_v4(4000), Duration::from_millis(2)));
+        for (binary, releases_first) in [(&older, true), (&newer, false), (&older, false), (&newer, false)] {
+            node.kill().unwrap();
+            if releases_first {
+                assert!(node.tidegate(&["port", "release", "--keep-rules"]).unwrap().success);
+                assert!(!node.netns().ip("link").unwrap().contains("tgcut"));
+            }
+            node.spawn_binary(binary.clone()).unwrap();
+            node.wait_alive(&StopFlag::default()).unwrap();
+            let next = flow.next_sequence();
+            wait_until("the flow goes on", || flow.received_since(next) > 100);
+            let gateway = ["-c", "1", "-w", "10", &lab.plan().gateways.outside.ipv4];
+            assert!(tidegate_lab::sys::run_in(Some(&lab.client()), "ping", &gateway).unwrap().success);
+        }
     }
 }

@@ -73,24 +73,27 @@ fn with_missing_zones(mut text: String) -> String {
     text
 }
 
-/// Fails if the older release rejects an example that this release would let a mixed cluster commit. The older
-/// member would then keep its previous policy, and forward nothing after a restart.
-#[lab_test]
-#[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
-fn members_of_two_releases_agree_on_policy_examples() {
-    let [older, _] = release_binaries();
-    let older_format = newest_format_of(&older);
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("policy.toml");
-    let (mut accepted, mut rejected, mut gaps) = (0, 0, Vec::new());
-    for (location, text) in toml_examples() {
-        let text = with_missing_zones(text);
-        // This skips node configurations, and fragments that lack more than their zones.
-        let Some(policy) = check(&text, &location).parsed_policy else { continue };
-        let format = policy.key_needing_newest_format.map_or(0, |key| key.min_cluster_format);
-        fs::write(&file, &text).unwrap();
-        let output = Command::new(&older).args(["policy", "check"]).arg(&file).output().unwrap();
-        match output.status.code() {
+mod two_releases {
+    use super::*;
+
+    /// Fails if the older release rejects an example that this release would let a mixed cluster commit. The older
+    /// member would then keep its previous policy, and forward nothing after a restart.
+    #[lab_test]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+    fn members_of_two_releases_agree_on_policy_examples() {
+        let [older, _] = release_binaries();
+        let older_format = newest_format_of(&older);
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("policy.toml");
+        let (mut accepted, mut rejected, mut gaps) = (0, 0, Vec::new());
+        for (location, text) in toml_examples() {
+            let text = with_missing_zones(text);
+            // This skips node configurations, and fragments that lack more than their zones.
+            let Some(policy) = check(&text, &location).parsed_policy else { continue };
+            let format = policy.key_needing_newest_format.map_or(0, |key| key.min_cluster_format);
+            fs::write(&file, &text).unwrap();
+            let output = Command::new(&older).args(["policy", "check"]).arg(&file).output().unwrap();
+            match output.status.code() {
             Some(0) => accepted += 1,
             Some(2) if format > older_format => rejected += 1,
             _ => gaps.push(format!(
@@ -99,8 +102,9 @@ fn members_of_two_releases_agree_on_policy_examples() {
                 String::from_utf8_lossy(&output.stderr)
             )),
         }
+        }
+        assert!(gaps.is_empty(), "{}", gaps.join("\n"));
+        assert!(accepted + rejected >= 30, "only {accepted} + {rejected} examples are complete policies");
+        assert!(rejected > 0 || older_format >= NEWEST_POLICY_FORMAT.0, "no example uses a newer format");
     }
-    assert!(gaps.is_empty(), "{}", gaps.join("\n"));
-    assert!(accepted + rejected >= 30, "only {accepted} + {rejected} examples are complete policies");
-    assert!(rejected > 0 || older_format >= NEWEST_POLICY_FORMAT.0, "no example uses a newer format");
 }

@@ -151,69 +151,6 @@ fn peer_traffic_obeys_policy_until_removal() {
     wait_until("the log has its end", || is_logged(["tunnel_down", "ann-phone"]));
 }
 
-/// Fails if hosts behind a site's router are unreachable through the active node or the other node, if the
-/// site is evaluated in the default tunnel zone, if full-size segments do not fit, or if a takeover
-/// disconnects the site.
-#[lab_test]
-fn site_to_site_tunnel_survives_takeover() {
-    let fixture = WireGuardLab::start("wgsite", BRANCH_ZONE_TOML);
-    let router = fixture.lab.add_vpn_client_host("site", 21).unwrap();
-    let host = router.add_host_behind("desk", "10.20.0").unwrap();
-    let (desk, server) = (host.netns(), &fixture.lab.server());
-    let arguments = ["--network", "10.20.0.0/16", "--zone", "branch"];
-    // The site has no endpoint configured, so it waits for the gateway to initiate the handshake.
-    let make_passive = |file: &str| {
-        let lines =
-            file.lines().filter(|line| !line.starts_with("Endpoint") && !line.starts_with("Persistent"));
-        lines.collect::<Vec<_>>().join("\n").replace("MTU = 1280", "MTU = 1400\nListenPort = 4500")
-    };
-    let site = fixture.start_peer_on(router, "branch", &arguments, make_passive);
-    let output = run_in(Some(server), "ping", &["-c", "1", "-W", "5", "10.20.0.2"]).unwrap().stdout;
-    assert!(output.contains("Host Unreachable"), "nobody knows where it is: {output}");
-    fixture.edit_policy(|policy| format!("{policy}endpoint = \"10.81.1.21:4500\"\nmtu = 1400\n")).unwrap();
-    wait_until("the site is called", || ping_once(server, &["10.20.0.2"]));
-    assert!(
-        ping_once(server, &["-M", "do", "-s", "1372", "10.20.0.2"])
-            && ping_once(desk, &["-s", "3000", SERVER_IP])
-    );
-    let interval = Duration::from_millis(20);
-    let streams =
-        [(desk, server, "10.81.2.10:7000"), (server, desk, "10.20.0.2:7000")].map(|(from, to, address)| {
-            EchoStreams::open(from, to, address.parse::<SocketAddr>().unwrap(), 2, interval).unwrap()
-        });
-    let wait_for_progress =
-        || streams.iter().for_each(|streams| streams.wait_for_progress(WAIT_TIMEOUT).unwrap());
-    wait_for_progress();
-    let sockets = run_in(Some(desk), "ss", &["-tin"]).unwrap().stdout;
-    assert_eq!(sockets.matches(" mss:1348 ").count(), 4, "1,400 less headers and timestamps: {sockets}");
-    let active_node = fixture.active_node();
-    let sessions = fixture.lab.member(active_node).sessions(&["--tunnel"]).unwrap();
-    assert!(
-        !sessions.is_empty() && sessions.iter().all(|it| it.to_string().contains("-branch")),
-        "{sessions:?}"
-    );
-
-    fixture
-        .lab
-        .set_route(&HostRoute {
-            client_next_hops: vec![VIRTUAL_HOP],
-            server_next_hops: vec![3 - active_node],
-        })
-        .unwrap();
-    wait_for_progress();
-    fixture.lab.route_via(VIRTUAL_HOP).unwrap();
-    // A peer network that overlaps an interface's subnet must be refused, even if it excludes the virtual
-    // address.
-    let refused = fixture.edit_policy(|policy| policy.replace("10.20.0.0/16", "10.81.2.0/25")).unwrap_err();
-    assert!(refused.contains("on interface `inside`"), "{refused}");
-
-    fixture.lab.member(active_node).kill().unwrap();
-    wait_for_progress();
-    wait_until("new flows pass", || ping_once(desk, &[SERVER_IP]) && ping_once(server, &["10.20.0.2"]));
-    assert_eq!(fixture.peer_session(3 - active_node, "branch")["endpoint"], "10.81.1.21:4500");
-    drop((streams, site));
-}
-
 /// Fails if a node with the wrong private key serves peers or counts as a failover target.
 #[lab_test]
 fn node_with_wrong_key_is_not_ready() {
@@ -240,4 +177,75 @@ fn node_with_wrong_key_is_not_ready() {
     });
     std::fs::copy(fixture.credentials.file_path("wireguard.key"), &file).unwrap();
     wait_until("the mended file is read", || standby.tidegate(&["status"]).unwrap().success);
+}
+
+mod smoke {
+    use super::*;
+
+    /// Fails if hosts behind a site's router are unreachable through the active node or the other node, if the
+    /// site is evaluated in the default tunnel zone, if full-size segments do not fit, or if a takeover
+    /// disconnects the site.
+    #[lab_test]
+    fn site_to_site_tunnel_survives_takeover() {
+        let fixture = WireGuardLab::start("wgsite", BRANCH_ZONE_TOML);
+        let router = fixture.lab.add_vpn_client_host("site", 21).unwrap();
+        let host = router.add_host_behind("desk", "10.20.0").unwrap();
+        let (desk, server) = (host.netns(), &fixture.lab.server());
+        let arguments = ["--network", "10.20.0.0/16", "--zone", "branch"];
+        // The site has no endpoint configured, so it waits for the gateway to initiate the handshake.
+        let make_passive = |file: &str| {
+            let lines =
+                file.lines().filter(|line| !line.starts_with("Endpoint") && !line.starts_with("Persistent"));
+            lines.collect::<Vec<_>>().join("\n").replace("MTU = 1280", "MTU = 1400\nListenPort = 4500")
+        };
+        let site = fixture.start_peer_on(router, "branch", &arguments, make_passive);
+        let output = run_in(Some(server), "ping", &["-c", "1", "-W", "5", "10.20.0.2"]).unwrap().stdout;
+        assert!(output.contains("Host Unreachable"), "nobody knows where it is: {output}");
+        fixture
+            .edit_policy(|policy| format!("{policy}endpoint = \"10.81.1.21:4500\"\nmtu = 1400\n"))
+            .unwrap();
+        wait_until("the site is called", || ping_once(server, &["10.20.0.2"]));
+        assert!(
+            ping_once(server, &["-M", "do", "-s", "1372", "10.20.0.2"])
+                && ping_once(desk, &["-s", "3000", SERVER_IP])
+        );
+        let interval = Duration::from_millis(20);
+        let streams = [(desk, server, "10.81.2.10:7000"), (server, desk, "10.20.0.2:7000")].map(
+            |(from, to, address)| {
+                EchoStreams::open(from, to, address.parse::<SocketAddr>().unwrap(), 2, interval).unwrap()
+            },
+        );
+        let wait_for_progress =
+            || streams.iter().for_each(|streams| streams.wait_for_progress(WAIT_TIMEOUT).unwrap());
+        wait_for_progress();
+        let sockets = run_in(Some(desk), "ss", &["-tin"]).unwrap().stdout;
+        assert_eq!(sockets.matches(" mss:1348 ").count(), 4, "1,400 less headers and timestamps: {sockets}");
+        let active_node = fixture.active_node();
+        let sessions = fixture.lab.member(active_node).sessions(&["--tunnel"]).unwrap();
+        assert!(
+            !sessions.is_empty() && sessions.iter().all(|it| it.to_string().contains("-branch")),
+            "{sessions:?}"
+        );
+
+        fixture
+            .lab
+            .set_route(&HostRoute {
+                client_next_hops: vec![VIRTUAL_HOP],
+                server_next_hops: vec![3 - active_node],
+            })
+            .unwrap();
+        wait_for_progress();
+        fixture.lab.route_via(VIRTUAL_HOP).unwrap();
+        // A peer network that overlaps an interface's subnet must be refused, even if it excludes the virtual
+        // address.
+        let refused =
+            fixture.edit_policy(|policy| policy.replace("10.20.0.0/16", "10.81.2.0/25")).unwrap_err();
+        assert!(refused.contains("on interface `inside`"), "{refused}");
+
+        fixture.lab.member(active_node).kill().unwrap();
+        wait_for_progress();
+        wait_until("new flows pass", || ping_once(desk, &[SERVER_IP]) && ping_once(server, &["10.20.0.2"]));
+        assert_eq!(fixture.peer_session(3 - active_node, "branch")["endpoint"], "10.81.1.21:4500");
+        drop((streams, site));
+    }
 }

@@ -83,34 +83,43 @@ fn explain_reports_peers_without_a_tunnel() {
     wait_until("the connected peer is not reported", || !explain(&connected.address).contains("no_tunnel"));
 }
 
-#[lab_test]
-fn virtual_service_answers_hosts_and_peers() {
-    let fixture = WireGuardLab::start("wgvsvc", "");
-    let (peer, member) = (fixture.connect_peer("ann", 21), fixture.lab.member(fixture.active_node()));
-    let _listeners = [22, 23].map(|port| listen(&member.netns(), port));
-    let service = "[[virtual_service]]\nname = 'login'\naddress = ['10.81.2.254', 'fd81:2::254']\napplication = 'tcp/2222'\nport = 22\n";
-    let with_services = |policy: String, (zone, list)| {
-        let name = format!("[[zone]]\nname = \"{zone}\"");
-        policy.replace(&name, &format!("{name}\nservices = {list}"))
-    };
-    let lists = [("tunnel", "['ssh', 'telnet']"), ("outside", "['ping']")];
-    fixture
-        .edit_policy(|policy| lists.into_iter().fold(format!("{policy}\n{service}"), with_services))
-        .unwrap();
-    for address in ["10.81.2.254", "[fd81:2::254]"] {
-        for client in [&fixture.lab.server(), peer.netns()] {
-            wait_until("the service answers", || can_connect(client, &format!("{address}:2222")));
-            assert!(!can_connect(client, &format!("{address}:23")), "an undeclared port is open");
-        }
-        assert!(!can_connect(&fixture.lab.client(), &format!("{address}:2222")), "the zone's services apply");
-    }
-    let explained = member.tidegate(&["explain", "tcp", &peer.address, "10.81.2.254:2222"]).unwrap().stdout;
-    assert!(
-        explained.contains("virtual service login") && explained.contains("allowed by `ssh`"),
-        "{explained}"
-    );
+mod both_hooks {
+    use super::*;
 
-    let _connection = fixture.lab.server().run(|| TcpStream::connect("10.81.2.254:2222").unwrap()).unwrap();
-    let refusal = fixture.edit_policy(|policy| policy.replace(service, "")).unwrap_err();
-    assert!(refusal.contains("lock out"), "{refusal}");
+    #[lab_test]
+    fn virtual_service_answers_hosts_and_peers() {
+        let fixture = WireGuardLab::start("wgvsvc", "");
+        let (peer, member) = (fixture.connect_peer("ann", 21), fixture.lab.member(fixture.active_node()));
+        let _listeners = [22, 23].map(|port| listen(&member.netns(), port));
+        let service = "[[virtual_service]]\nname = 'login'\naddress = ['10.81.2.254', 'fd81:2::254']\napplication = 'tcp/2222'\nport = 22\n";
+        let with_services = |policy: String, (zone, list)| {
+            let name = format!("[[zone]]\nname = \"{zone}\"");
+            policy.replace(&name, &format!("{name}\nservices = {list}"))
+        };
+        let lists = [("tunnel", "['ssh', 'telnet']"), ("outside", "['ping']")];
+        fixture
+            .edit_policy(|policy| lists.into_iter().fold(format!("{policy}\n{service}"), with_services))
+            .unwrap();
+        for address in ["10.81.2.254", "[fd81:2::254]"] {
+            for client in [&fixture.lab.server(), peer.netns()] {
+                wait_until("the service answers", || can_connect(client, &format!("{address}:2222")));
+                assert!(!can_connect(client, &format!("{address}:23")), "an undeclared port is open");
+            }
+            assert!(
+                !can_connect(&fixture.lab.client(), &format!("{address}:2222")),
+                "the zone's services apply"
+            );
+        }
+        let explained =
+            member.tidegate(&["explain", "tcp", &peer.address, "10.81.2.254:2222"]).unwrap().stdout;
+        assert!(
+            explained.contains("virtual service login") && explained.contains("allowed by `ssh`"),
+            "{explained}"
+        );
+
+        let _connection =
+            fixture.lab.server().run(|| TcpStream::connect("10.81.2.254:2222").unwrap()).unwrap();
+        let refusal = fixture.edit_policy(|policy| policy.replace(service, "")).unwrap_err();
+        assert!(refusal.contains("lock out"), "{refusal}");
+    }
 }

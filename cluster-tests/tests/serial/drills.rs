@@ -20,51 +20,6 @@ fn start_drill_lab(test_name: &str) -> TestLab {
     start_cluster(test_name, 2, true, |defaults| *defaults = lab_spec(std::mem::take(&mut defaults.name)))
 }
 
-/// Fails if the cluster misses a guarantee, or if a drill passes although connections break.
-#[lab_test]
-fn quick_drills_pass_and_long_outage_fails() {
-    let lab = start_drill_lab("drills");
-    with_supervisor(&lab, || {
-        let probe = DrillTraffic::start(&lab)?;
-        for name in QUICK_DRILLS {
-            let report = run_drill(lab.member(2), name, Some(&probe.url))?;
-            assert_eq!(report["verdict"], "passed", "{name}: {report:#}");
-            assert_eq!(report["flows"].as_array().map(Vec::len), Some(20), "{name}");
-        }
-        // Block traffic to the client for longer than the drill allows.
-        let report = run_and_report(&lab, &probe, "kill-active", true, &StopFlag::default())?;
-        assert_eq!(report["verdict"], "failed", "{report:#}");
-        assert!(failed_checks(&report).contains(&"new connections"), "{report:#}");
-        // Drop a few datagrams. The probe notices the loss only seconds later.
-        let report = std::thread::scope(|scope| {
-            let drill = scope.spawn(|| run_drill(lab.member(1), "switchover", Some(&probe.url)));
-            sleep(Duration::from_millis(2_500));
-            drop_udp_briefly(&lab.client());
-            drill.join().unwrap()
-        })?;
-        let check = report["checks"].as_array().unwrap().iter().find(|check| check["name"] == "datagrams");
-        assert_eq!(check.unwrap()["verdict"], "failed", "{report:#}");
-        // The other node coordinates this drill, so its refusal is relayed.
-        lab.member(1).run_checked(&["session", "clear", "--protocol", "tcp", "--yes"])?;
-        let refused = lab.member(1).tidegate(&[
-            "drill",
-            "run",
-            "kill-active",
-            "--node",
-            "node1",
-            "--yes",
-            "--probe",
-            &probe.url,
-        ])?;
-        assert!(
-            refused.code == Some(4) && refused.stderr.contains("no replies on tcp 10.81."),
-            "{refused:?}"
-        );
-        Ok(())
-    })
-    .unwrap();
-}
-
 /// Fails if the drills pass without ageing: the metrics must show that no dummy session was cleared.
 #[lab_test]
 fn flood_drills_age_sessions_out() {
@@ -184,4 +139,54 @@ fn node_refuses_disallowed_faults() {
     assert!(response.contains("does not allow the fault `exit`"), "{response}");
     assert!(!lab.member(1).has_exited());
     assert_eq!(run("switchover").code, Some(0));
+}
+
+mod slow {
+    use super::*;
+
+    /// Fails if the cluster misses a guarantee, or if a drill passes although connections break.
+    #[lab_test]
+    fn quick_drills_pass_and_long_outage_fails() {
+        let lab = start_drill_lab("drills");
+        with_supervisor(&lab, || {
+            let probe = DrillTraffic::start(&lab)?;
+            for name in QUICK_DRILLS {
+                let report = run_drill(lab.member(2), name, Some(&probe.url))?;
+                assert_eq!(report["verdict"], "passed", "{name}: {report:#}");
+                assert_eq!(report["flows"].as_array().map(Vec::len), Some(20), "{name}");
+            }
+            // Block traffic to the client for longer than the drill allows.
+            let report = run_and_report(&lab, &probe, "kill-active", true, &StopFlag::default())?;
+            assert_eq!(report["verdict"], "failed", "{report:#}");
+            assert!(failed_checks(&report).contains(&"new connections"), "{report:#}");
+            // Drop a few datagrams. The probe notices the loss only seconds later.
+            let report = std::thread::scope(|scope| {
+                let drill = scope.spawn(|| run_drill(lab.member(1), "switchover", Some(&probe.url)));
+                sleep(Duration::from_millis(2_500));
+                drop_udp_briefly(&lab.client());
+                drill.join().unwrap()
+            })?;
+            let check =
+                report["checks"].as_array().unwrap().iter().find(|check| check["name"] == "datagrams");
+            assert_eq!(check.unwrap()["verdict"], "failed", "{report:#}");
+            // The other node coordinates this drill, so its refusal is relayed.
+            lab.member(1).run_checked(&["session", "clear", "--protocol", "tcp", "--yes"])?;
+            let refused = lab.member(1).tidegate(&[
+                "drill",
+                "run",
+                "kill-active",
+                "--node",
+                "node1",
+                "--yes",
+                "--probe",
+                &probe.url,
+            ])?;
+            assert!(
+                refused.code == Some(4) && refused.stderr.contains("no replies on tcp 10.81."),
+                "{refused:?}"
+            );
+            Ok(())
+        })
+        .unwrap();
+    }
 }

@@ -27,23 +27,28 @@ fn traffic_survives_faults_with_bird() {
     survive_faults("ecmpbird", Suite::Bird);
 }
 
-#[lab_test]
-fn traffic_survives_faults_with_frr() {
-    survive_faults("ecmpfrr", Suite::Frr);
-}
+mod slow {
+    use super::*;
 
-/// The probe's short connections end during the drills, and must not count as lost.
-#[lab_test]
-fn drills_fail_only_if_hosts_suffer() {
-    let lab = start_synced_cluster("ecmpdrill", 3, |spec| *spec = ecmp_lab_spec(spec.name.clone()).unwrap());
-    let stop = StopFlag::default();
-    let site = BgpSite::start(&lab, Suite::Bird, &stop).unwrap();
-    let probe = DrillTraffic::start_routed(&site).unwrap();
-    let run = |name| with_supervisor(&lab, || run_drill(lab.member(2), name, Some(&probe.url))).unwrap();
-    let report = run("kill-active");
-    assert_eq!(report["verdict"], "passed", "{report:#}");
-    site.wait_recovered().unwrap();
-    let report = run("partition");
-    assert_eq!(failed_checks(&report), ["new connections"], "{report:#}");
-    assert!(report["summary"].to_string().contains("node that cannot replicate"), "{report:#}");
+    #[lab_test]
+    fn traffic_survives_faults_with_frr() {
+        survive_faults("ecmpfrr", Suite::Frr);
+    }
+
+    /// The probe's short connections end during the drills, and must not count as lost.
+    #[lab_test]
+    fn drills_fail_only_if_hosts_suffer() {
+        let lab =
+            start_synced_cluster("ecmpdrill", 3, |spec| *spec = ecmp_lab_spec(spec.name.clone()).unwrap());
+        let stop = StopFlag::default();
+        let site = BgpSite::start(&lab, Suite::Bird, &stop).unwrap();
+        let probe = DrillTraffic::start_routed(&site).unwrap();
+        let run = |name| with_supervisor(&lab, || run_drill(lab.member(2), name, Some(&probe.url))).unwrap();
+        let report = run("kill-active");
+        assert_eq!(report["verdict"], "passed", "{report:#}");
+        site.wait_recovered().unwrap();
+        let report = run("partition");
+        assert_eq!(failed_checks(&report), ["new connections"], "{report:#}");
+        assert!(report["summary"].to_string().contains("node that cannot replicate"), "{report:#}");
+    }
 }

@@ -49,7 +49,7 @@ fn send_flows(lab: &TestLab, flows: &BenchFlows, flows_per_s: u32, stop: &StopFl
 
 /// Fails if a node that receives 20,000 session creations and deletions per second reports ready too early,
 /// misses a session, or keeps a deleted one.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn node_rejoins_under_heavy_session_churn() {
     let lab = start_synced_cluster("births", 2, |spec| {
         (spec.policy, spec.capacity) = (Some(rejoin_policy() + SHORT_TIMEOUT_TOML), 200_000);
@@ -67,7 +67,7 @@ fn node_rejoins_under_heavy_session_churn() {
 }
 
 /// One transfer takes about 5 s. Fails if the peer starts it again, or if `status` hides the progress.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn large_table_crosses_slow_link_once() {
     let lab = start_synced_cluster("slowsync", 2, |spec| {
         (spec.policy, spec.capacity) = (Some(rejoin_policy()), 200_000);

@@ -92,54 +92,9 @@ fn count_successful_connections(lab: &TestLab) -> u64 {
     run_paced_churn(&lab.client(), &lab.server(), &spec, 50, &StopFlag::default()).unwrap().completed
 }
 
-/// Fails if a node starts aggressive ageing alone, a live connection is ended early, handshakes get less than
-/// three seconds, the flood fills a table, or aggressive ageing outlasts the flood.
-#[lab_test]
-fn j23_flood_triggers_cluster_ageing_without_harming_traffic() {
-    let lab = start_flood_lab("flood");
-    let leader = wait_leader(&lab);
-    // Send the flood through a node that will not be killed, and all other traffic through the other nodes.
-    let flooded_node = if leader == 1 { 2 } else { 1 };
-    let others: Vec<u32> = (1..=3).filter(|node| *node != flooded_node).collect();
-    lab.set_route(&HostRoute::ecmp(&others)).unwrap();
-    let interval = Duration::from_millis(250);
-    let streams = lab.open_streams(lab.server_v4(7000), 200, interval);
-    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
-
-    let flood = start_syn_flood(&lab, &lab.member(flooded_node).netns(), FLOOD_SYNS_PER_S).unwrap();
-    let first_epoch = wait_ageing_mode(&lab, &[1, 2, 3], true);
-    wait_sessions_aged_out(lab.member(flooded_node));
-    assert!(count_successful_connections(&lab) >= 99);
-    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
-
-    // Kill the Raft leader during the flood.
-    lab.member(leader).kill().unwrap();
-    let survivors: Vec<u32> = others.iter().copied().filter(|node| *node != leader).collect();
-    lab.route_via(survivors[0]).unwrap();
-    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
-    assert!(count_successful_connections(&lab) >= 99);
-    assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
-    wait_sessions_aged_out(lab.member(flooded_node));
-    drop(flood);
-    let last_epoch = wait_ageing_mode(&lab, &[survivors[0], flooded_node], false);
-    assert!(last_epoch > first_epoch, "{first_epoch} to {last_epoch}");
-    assert_eq!(streams.describe_broken(), Vec::<String>::new());
-    let logged = logged_epochs(lab.member(flooded_node));
-    assert_eq!(logged_epochs(lab.member(survivors[0])), logged, "both went by the same epochs");
-    let history = lab.member(flooded_node).json(&["cluster", "history"]).unwrap();
-    let agreed = history["ageing"].as_array().unwrap().iter();
-    let agreed = agreed.map(|e| (e["epoch"].as_u64().unwrap(), e["aggressive"].as_bool().unwrap()));
-    assert_eq!(agreed.collect::<Vec<_>>(), logged, "{history}");
-
-    lab.member(leader).start(&StopFlag::default()).unwrap();
-    wait_in_sync(&lab);
-    assert_eq!(wait_ageing_mode(&lab, &[1, 2, 3], false), last_epoch);
-}
-
 /// Fails if a partitioned node waits for its peers, does not report that it decides locally, or keeps
 /// deciding locally after the partition heals.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn j23_partitioned_node_decides_ageing_locally_until_healed() {
     let lab = start_flood_lab("alone");
     lab.route_via(3).unwrap();
@@ -166,20 +121,76 @@ fn j23_partitioned_node_decides_ageing_locally_until_healed() {
     wait_in_sync(&lab);
 }
 
-/// Fails without an increasing dwell time, because each load swing would then switch the ageing mode twice.
-#[lab_test]
-fn oscillating_load_does_not_flap_ageing_mode() {
-    let lab = start_flood_lab("swing");
-    let flood = start_syn_flood(&lab, &lab.member(1).netns(), FLOOD_SYNS_PER_S).unwrap();
-    let first_epoch = wait_ageing_mode(&lab, &[1, 2, 3], true);
-    let swings = short_or_soak(5, 20);
-    for swing in 0..swings {
-        flood.set_rate(if swing % 2 == 0 { FLOOD_SYNS_PER_S * 2 } else { FLOOD_SYNS_PER_S });
-        sleep(Duration::from_secs(6));
+mod smoke {
+    use super::*;
+
+    /// Fails if a node starts aggressive ageing alone, a live connection is ended early, handshakes get less than
+    /// three seconds, the flood fills a table, or aggressive ageing outlasts the flood.
+    #[lab_test(repeat_after_stall)]
+    fn j23_flood_triggers_cluster_ageing_without_harming_traffic() {
+        let lab = start_flood_lab("flood");
+        let leader = wait_leader(&lab);
+        // Send the flood through a node that will not be killed, and all other traffic through the other nodes.
+        let flooded_node = if leader == 1 { 2 } else { 1 };
+        let others: Vec<u32> = (1..=3).filter(|node| *node != flooded_node).collect();
+        lab.set_route(&HostRoute::ecmp(&others)).unwrap();
+        let interval = Duration::from_millis(250);
+        let streams = lab.open_streams(lab.server_v4(7000), 200, interval);
+        streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+
+        let flood = start_syn_flood(&lab, &lab.member(flooded_node).netns(), FLOOD_SYNS_PER_S).unwrap();
+        let first_epoch = wait_ageing_mode(&lab, &[1, 2, 3], true);
+        wait_sessions_aged_out(lab.member(flooded_node));
+        assert!(count_successful_connections(&lab) >= 99);
+        streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+        assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
+
+        // Kill the Raft leader during the flood.
+        lab.member(leader).kill().unwrap();
+        let survivors: Vec<u32> = others.iter().copied().filter(|node| *node != leader).collect();
+        lab.route_via(survivors[0]).unwrap();
+        streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+        assert!(count_successful_connections(&lab) >= 99);
+        assert!(max_occupancy_percent(&lab, flooded_node) < 100.0);
+        wait_sessions_aged_out(lab.member(flooded_node));
+        drop(flood);
+        let last_epoch = wait_ageing_mode(&lab, &[survivors[0], flooded_node], false);
+        assert!(last_epoch > first_epoch, "{first_epoch} to {last_epoch}");
+        assert_eq!(streams.describe_broken(), Vec::<String>::new());
+        let logged = logged_epochs(lab.member(flooded_node));
+        assert_eq!(logged_epochs(lab.member(survivors[0])), logged, "both went by the same epochs");
+        let history = lab.member(flooded_node).json(&["cluster", "history"]).unwrap();
+        let agreed = history["ageing"].as_array().unwrap().iter();
+        let agreed = agreed.map(|e| (e["epoch"].as_u64().unwrap(), e["aggressive"].as_bool().unwrap()));
+        assert_eq!(agreed.collect::<Vec<_>>(), logged, "{history}");
+
+        lab.member(leader).start(&StopFlag::default()).unwrap();
+        wait_in_sync(&lab);
+        assert_eq!(wait_ageing_mode(&lab, &[1, 2, 3], false), last_epoch);
     }
-    drop(flood);
-    let last_epoch = wait_ageing_mode(&lab, &[1, 2, 3], false);
-    // Successive epochs last at least 2, 4, 8, ... seconds, so only a few fit into the test.
-    let max_epochs = 2 * (usize::BITS - (swings * 6).leading_zeros()) as u64;
-    assert!(last_epoch - first_epoch < max_epochs, "epochs {first_epoch} to {last_epoch} in {swings} swings");
+}
+
+mod slow {
+    use super::*;
+
+    /// Fails without an increasing dwell time, because each load swing would then switch the ageing mode twice.
+    #[lab_test(repeat_after_stall)]
+    fn oscillating_load_does_not_flap_ageing_mode() {
+        let lab = start_flood_lab("swing");
+        let flood = start_syn_flood(&lab, &lab.member(1).netns(), FLOOD_SYNS_PER_S).unwrap();
+        let first_epoch = wait_ageing_mode(&lab, &[1, 2, 3], true);
+        let swings = short_or_soak(5, 20);
+        for swing in 0..swings {
+            flood.set_rate(if swing % 2 == 0 { FLOOD_SYNS_PER_S * 2 } else { FLOOD_SYNS_PER_S });
+            sleep(Duration::from_secs(6));
+        }
+        drop(flood);
+        let last_epoch = wait_ageing_mode(&lab, &[1, 2, 3], false);
+        // Successive epochs last at least 2, 4, 8, ... seconds, so only a few fit into the test.
+        let max_epochs = 2 * (usize::BITS - (swings * 6).leading_zeros()) as u64;
+        assert!(
+            last_epoch - first_epoch < max_epochs,
+            "epochs {first_epoch} to {last_epoch} in {swings} swings"
+        );
+    }
 }

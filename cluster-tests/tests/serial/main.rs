@@ -16,19 +16,25 @@ extern crate tidegate_test_macros;
 #[path = "../common/mod.rs"]
 mod common;
 
-mod bench_connections;
-mod bench_frames;
 mod connections;
 mod drills;
 mod ecmp;
 mod first_sync;
 mod flood;
-mod fragment_torture;
-mod million_sessions;
 mod no_false_alarm;
-mod raw_endpoints;
 mod simulation;
 mod switchover;
 mod table_full;
 mod tcp_model;
 mod wireguard_flood;
+
+mod slow {
+    mod fragment_torture;
+    mod million_sessions;
+}
+
+mod lab_itself {
+    mod bench_connections;
+    mod bench_frames;
+    mod raw_endpoints;
+}

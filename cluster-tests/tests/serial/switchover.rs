@@ -6,7 +6,7 @@ use crate::common::wait_until;
 
 /// Fails if a switchover, or a graceful shutdown of the active node, loses any of 1,000 datagrams per second
 /// in each direction.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn switchover_loses_no_datagrams() {
     let pair = HaPair::start("haswitch");
     pair.udp_flow.reset_stats();
@@ -37,7 +37,7 @@ fn switchover_loses_no_datagrams() {
 
 /// Fails if the standby keeps a server's old MAC address, which makes the server unreachable for seconds
 /// after a switchover.
-#[lab_test]
+#[lab_test(repeat_after_stall)]
 fn switchover_is_lossless_after_server_mac_change() {
     let pair = HaPair::start("hamac");
     let server = pair.lab.plan().server.ipv4.clone();

@@ -7,7 +7,9 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::{UdpEcho, probe_udp_flows};
 
 use crate::common::tcp::reload_policy;
-use crate::common::{MAX_ATTEMPTS, NO_FAIR_SHARE_TOML, memory_kib, start_lab, wait_until};
+use crate::common::{
+    HALF_DEFAULT_UDP_TIMEOUT_S, MAX_ATTEMPTS, NO_FAIR_SHARE_TOML, memory_kib, now, start_lab, wait_until,
+};
 
 const SESSION_CAPACITY: u64 = 1000;
 /// A timeout that outlasts all flows in the test.
@@ -64,10 +66,12 @@ fn j14_full_table_refuses_flows_until_sessions_expire() {
         port_set(20_000..21_000),
         "under the other timeout"
     );
+    let idle_since = now();
     wait_until("all sessions age out", || {
         let summary = lab.get("/v1/sessions/summary").unwrap();
         summary["in_use"].as_u64() == Some(0)
     });
+    assert!(idle_since.elapsed().as_secs_f64() < HALF_DEFAULT_UDP_TIMEOUT_S, "the timeout was ignored");
     reload_policy(&lab, &base_policy, LONG_TIMEOUT_TOML);
     assert_eq!(
         answered_ports(30_000..31_000, MAX_ATTEMPTS, 2_000),

@@ -101,23 +101,6 @@ fn added_queues_get_sockets() {
     assert!(arp_passed > 0, "what earlier programs counted is forgotten");
 }
 
-// Fails if the sockets do not follow an MTU that exceeds the packet buffers, if an MTU above the supported
-// maximum is not reported, or if frames leak when the sockets are recreated.
-#[root_test]
-fn mtu_above_buffer_size_is_served() {
-    let lab = VethLab::new(1);
-    let ports = lab.start(1);
-    start_servers(&lab);
-    for (mtu, forwarding_mtu) in [(3000, None), (9216, None), (12_000, Some(9216)), (1500, None)] {
-        run_ip(&format!("-n {} link set p0 mtu {mtu}", lab.node_netns));
-        let result = check_port(&lab, &ports, OUTSIDE_PORT);
-        assert_eq!((result.forwarding_mtu, result.traffic_loss_reason), (forwarding_mtu, None), "MTU {mtu}");
-        assert_eq!(check_port(&lab, &ports, OUTSIDE_PORT).repair_message, None, "MTU {mtu}");
-        assert!(udp_echo_succeeds(&lab, "10.77.2.2", 4), "MTU {mtu}");
-        assert!(ports.workers().audit_frames().unwrap().is_consistent(), "MTU {mtu}");
-    }
-}
-
 // Fails if a veth cannot be opened when its peer is incompatible with native XDP, if the reason for TC
 // mode is not reported, or if the veth stays in TC mode after the fix.
 #[root_test]
@@ -287,4 +270,29 @@ fn receiving_via_other_device_forces_tc_mode() {
     let repair_message = check_port(&lab, &ports, OUTSIDE_PORT).repair_message.unwrap_or_default();
     assert!(repair_message.contains("TC") && is_tc(), "{repair_message}");
     assert!(other_device_drops() > 0, "what was counted is forgotten");
+}
+
+mod jumbo {
+    use super::*;
+
+    // Fails if the sockets do not follow an MTU that exceeds the packet buffers, if an MTU above the supported
+    // maximum is not reported, or if frames leak when the sockets are recreated.
+    #[root_test]
+    fn mtu_above_buffer_size_is_served() {
+        let lab = VethLab::new(1);
+        let ports = lab.start(1);
+        start_servers(&lab);
+        for (mtu, forwarding_mtu) in [(3000, None), (9216, None), (12_000, Some(9216)), (1500, None)] {
+            run_ip(&format!("-n {} link set p0 mtu {mtu}", lab.node_netns));
+            let result = check_port(&lab, &ports, OUTSIDE_PORT);
+            assert_eq!(
+                (result.forwarding_mtu, result.traffic_loss_reason),
+                (forwarding_mtu, None),
+                "MTU {mtu}"
+            );
+            assert_eq!(check_port(&lab, &ports, OUTSIDE_PORT).repair_message, None, "MTU {mtu}");
+            assert!(udp_echo_succeeds(&lab, "10.77.2.2", 4), "MTU {mtu}");
+            assert!(ports.workers().audit_frames().unwrap().is_consistent(), "MTU {mtu}");
+        }
+    }
 }

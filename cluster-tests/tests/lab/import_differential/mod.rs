@@ -140,31 +140,6 @@ COMMIT
     assert_same_transit_verdicts("order", &Ruleset::Iptables([rules.to_owned(), rules.to_owned()]));
 }
 
-/// The ruleset has the structure of ufw's defaults. Fails if the check for routing headers closes IPv6.
-#[lab_test]
-fn ufw_style_ruleset_keeps_lan_connected() {
-    let rules = |family_rules: &str| {
-        format!(
-            "*filter
-:INPUT DROP [0:0]
-:FORWARD DROP [0:0]
-:before - [0:0]
-:user - [0:0]
--A FORWARD -j before
--A FORWARD -m limit --limit 3/min --limit-burst 10 -j LOG --log-prefix \"[BLOCK] \"
-{family_rules}
--A before -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
--A before -j user
--A user -i eth1 -o eth0 -j ACCEPT
-COMMIT
-"
-        )
-    };
-    let ipv4 = rules("-A before -p icmp -m icmp --icmp-type 8 -j ACCEPT");
-    let ipv6 = rules("-A before -m rt --rt-type 0 -j DROP");
-    assert_same_transit_verdicts("ufw", &Ruleset::Iptables([ipv4, ipv6]));
-}
-
 /// The ruleset has the structure of firewalld's defaults. Fails if the reverse-path check closes IPv6.
 #[lab_test]
 fn firewalld_style_ruleset_keeps_lan_connected() {
@@ -189,4 +164,33 @@ fn firewalld_style_ruleset_keeps_lan_connected() {
 }
 ";
     assert_same_transit_verdicts("firewalld", &Ruleset::Nftables(rules.to_owned()));
+}
+
+mod smoke {
+    use super::*;
+
+    /// The ruleset has the structure of ufw's defaults. Fails if the check for routing headers closes IPv6.
+    #[lab_test]
+    fn ufw_style_ruleset_keeps_lan_connected() {
+        let rules = |family_rules: &str| {
+            format!(
+                "*filter
+:INPUT DROP [0:0]
+:FORWARD DROP [0:0]
+:before - [0:0]
+:user - [0:0]
+-A FORWARD -j before
+-A FORWARD -m limit --limit 3/min --limit-burst 10 -j LOG --log-prefix \"[BLOCK] \"
+{family_rules}
+-A before -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+-A before -j user
+-A user -i eth1 -o eth0 -j ACCEPT
+COMMIT
+"
+            )
+        };
+        let ipv4 = rules("-A before -p icmp -m icmp --icmp-type 8 -j ACCEPT");
+        let ipv6 = rules("-A before -m rt --rt-type 0 -j DROP");
+        assert_same_transit_verdicts("ufw", &Ruleset::Iptables([ipv4, ipv6]));
+    }
 }

@@ -107,8 +107,12 @@ fn nodes_converge_after_random_faults() {
     (0..4).for_each(run_chaos);
 }
 
-#[test]
-#[ignore = "takes minutes: run `make soak`"]
-fn nodes_converge_after_random_faults_soak() {
-    (4..100).for_each(run_chaos);
+mod soak {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes minutes: run `make soak`"]
+    fn nodes_converge_after_many_random_faults() {
+        (4..100).for_each(run_chaos);
+    }
 }

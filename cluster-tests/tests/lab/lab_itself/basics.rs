@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use tidegate_lab::sys::{StopFlag, run_in};
 use tidegate_lab::traffic::{ChurnSpec, HttpServer, UdpEcho, fetch, run_churn, write_random_file};
 
-use super::lab_routing::measure_forwarded_per_node;
+use super::routing::measure_forwarded_per_node;
 use crate::common::{
     WAIT_TIMEOUT, lab_name_prefix, parse_ip, send_sigint, sleep, start_kernel_lab, start_lab, wait_for,
     wait_until,
@@ -174,7 +174,7 @@ fn fixture_keeps_lab_running() {
 /// Fails if interrupting the tests with Ctrl-C leaves their labs behind.
 #[lab_test]
 fn interrupted_tests_leave_no_lab() {
-    let test = ["--ignored", "--exact", "lab_itself::fixture_keeps_lab_running"];
+    let test = ["--ignored", "--exact", "lab_itself::basics::fixture_keeps_lab_running"];
     let mut tests = Command::new(std::env::current_exe().unwrap())
         .args(test)
         .stdout(Stdio::null())
