@@ -39,9 +39,14 @@ impl ReplicationCoordinator {
             member.incarnation_and_link_number.is_some_and(|(_, current_link)| current_link == link)
         };
         self.linked_non_members.retain(|peer_node, member| *peer_node != node || !uses_link(member));
+        let has_stalled = self.is_recovering_from_stall();
         if let Some(member) = self.member_state_by_peer.get_mut(&node).filter(|member| uses_link(member)) {
             (member.incarnation_and_link_number, member.partially_applied_resync) = (None, None);
             member.resynced_sessions_by_shard.clear();
+            // The stall outlasted the link. The heartbeats that would reveal the missed updates may be lost too.
+            if has_stalled {
+                member.resync_completed_by_incarnation = None;
+            }
         }
         self.reevaluate_cluster_view(now);
     }

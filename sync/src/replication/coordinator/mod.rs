@@ -15,8 +15,8 @@
 //!
 //! A node is out of sync:
 //!
-//! - after a stall, until every live in-sync peer has either received the node's heartbeats without
-//!   interruption or completed a resync;
+//! - after a stall, until every live in-sync peer has either kept its link and received the node's heartbeats
+//!   without interruption, or completed a resync;
 //! - after a partition, if its side had fewer in-sync nodes than the other side and its replication links
 //!   broke;
 //! - while its session table has no capacity for the sessions that live peers own;

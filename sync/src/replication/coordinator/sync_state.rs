@@ -77,6 +77,10 @@ impl ReplicationCoordinator {
         };
     }
 
+    pub(super) fn is_recovering_from_stall(&self) -> bool {
+        matches!(self.sync_state, SessionSyncState::Waiting { reason: SyncWaitReason::Stalled, .. })
+    }
+
     /// Invalidates a peer's completed resync if the peer has restarted, or if its heartbeat does not list
     /// this node during recovery from a stall. In the second case the peer has declared this node dead and
     /// advertised that, so the updates that it has sent since are incomplete. `known_incarnation` is the
@@ -86,8 +90,7 @@ impl ReplicationCoordinator {
         heartbeat: &Heartbeat,
         known_incarnation: Option<NodeIncarnation>,
     ) {
-        let is_recovering_from_stall =
-            matches!(self.sync_state, SessionSyncState::Waiting { reason: SyncWaitReason::Stalled, .. });
+        let is_recovering_from_stall = self.is_recovering_from_stall();
         if let Some(member) = self.member_state_by_peer.get_mut(&heartbeat.sender.node) {
             if known_incarnation.is_some_and(|incarnation| incarnation != heartbeat.sender) {
                 member.resync_completed_by_incarnation = member

@@ -345,6 +345,17 @@ fn long_stall_requires_resync_before_ageing() {
 }
 
 #[test]
+fn stall_that_outlasts_the_link_requires_resync() {
+    let mut coordinator = synced_coordinator();
+    coordinator.on_link_down(2, 1, Now(9_000));
+    coordinator.on_link_up(PEER_B, 2, Now(9_000));
+    run_with_heartbeats(&mut coordinator, 9_000, 10_000, &[heartbeat(PEER_B, true, &[LOCAL])]);
+    assert!(!coordinator.is_in_sync());
+    apply_resync(&mut coordinator, 2, 2, 2, 10_000);
+    assert!(coordinator.is_in_sync());
+}
+
+#[test]
 fn only_minority_side_resyncs_after_partition() {
     let after_partition = |members: &[u16], first_heartbeat: Heartbeat, links_break: bool| {
         let mut coordinator = coordinator_with_members(members);
