@@ -188,8 +188,13 @@ pub(super) fn are_seq_and_ack_plausible(
 ) -> bool {
     let seq_is_near = |known| seq_distance(tcp.seq, known) <= allowed_seq_lag(other.window_max);
     let ack_is_near = |known| seq_distance(tcp.ack, known) <= allowed_seq_lag(own.window_max);
+    // No flag records a client's acknowledgements if the SYN-ACK was never tracked.
+    let has_acked = |sender: &DirectionState, receiver: &DirectionState| {
+        sender.has_sent_any_ack(receiver)
+            || sender.ack_max != 0 && receiver.has_flags(track_flag::PICKED_UP_MIDSTREAM)
+    };
     let (own_has_acked, other_has_acked) =
-        (own.has_sent_any_ack(other), !other.has_no_tracked_segment() && other.has_sent_any_ack(own));
+        (has_acked(own, other), !other.has_no_tracked_segment() && has_acked(other, own));
     let nothing_known = other.has_no_tracked_segment() && !own_has_acked;
     (seq_is_near(own.seq_max) || (other_has_acked && seq_is_near(other.ack_max)))
         && (nothing_known

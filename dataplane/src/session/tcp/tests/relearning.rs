@@ -346,3 +346,15 @@ fn j4_server_data_establishes_without_syn_ack() {
     assert_eq!(without_client_ack.observe(Reply, &data), Learned);
     assert_eq!(without_client_ack.state(), State::Established);
 }
+
+// Fails if a download is dropped after two windows because only its acknowledgements pass through this node.
+#[test]
+fn acks_advance_without_a_tracked_syn_ack() {
+    let mut conn = TestConnection::from_first_segment(&seg(SYN, 1000, 0, 0));
+    conn.unverified = Some(UnverifiedSegments::default());
+    conn.observe(Reply, &seg(ACK, 5001, 1001, 0));
+    for ack in (5001..500_000).step_by(8_000) {
+        assert_ne!(conn.observe(Original, &seg(ACK, 1001, ack, 0)), TrackingResult::OutOfWindow, "{ack}");
+    }
+    assert_eq!(conn.observe(Original, &seg(ACK, 1001, 9_000_000, 0)), TrackingResult::OutOfWindow);
+}
