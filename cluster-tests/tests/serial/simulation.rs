@@ -13,10 +13,11 @@ fn assert_simulation_passes(arguments: &[&str], expected_text: &str) {
 }
 
 /// These seeds reach rare orders of events: a NAT port that is reused at the first possible moment (226) or during a
-/// partition (365), and a close of which each side of a partition sees one half (1025).
+/// partition (365), a close of which each side of a partition sees one half (1025), and a record for a session that
+/// expired just before its owner's table filled (283).
 #[lab_test]
 fn session_simulation_passes_rare_seeds() {
-    for seed in [226, 365, 1025] {
+    for seed in [226, 283, 365, 1025] {
         assert_eq!(tidegate_sim::sessions::run(seed).err().map(|failure| failure.violation), None);
     }
 }

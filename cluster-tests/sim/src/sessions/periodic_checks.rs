@@ -17,6 +17,8 @@ const ORPHAN_EXEMPT_IDLE_MS: u64 = 5_000;
 /// The maximum size of a replication batch, including its envelope.
 const MAX_BATCH_BYTES: u64 = 70_000;
 
+const MAX_LOGGED_TABLE_SLOTS: u32 = 4_096;
+
 impl SessionWorld {
     /// Checks the invariants that must hold at all times, and schedules the next check.
     pub(super) fn run_periodic_checks(&mut self) -> Result<(), SessionViolation> {
@@ -96,9 +98,11 @@ impl SessionWorld {
     }
 
     /// Logs the sessions that a node has gained or lost since the last call, because engines emit no events
-    /// for replicas. Does nothing if the event log is disabled.
+    /// for replicas. Does nothing if the event log is disabled, or if reading the tables so often would take minutes.
     pub(super) fn log_table_changes(&mut self, node_index: usize) {
-        if self.event_log.is_none() {
+        if self.event_log.is_none()
+            || self.plan.capacity(self.machines[node_index].node_id) > MAX_LOGGED_TABLE_SLOTS
+        {
             return;
         }
         let current: BTreeMap<SessionId, _> =

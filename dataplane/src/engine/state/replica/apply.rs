@@ -143,6 +143,7 @@ impl ReplicaApplier<'_> {
         }
         let (was_past_timeout, was_expired) =
             (self.sessions.is_past_timeout(slot, now), self.sessions.is_expired(slot, now));
+        let was_shared: bool = self.sessions.is_shared_with_peer(slot);
         let hot = self.sessions.hot(slot);
         if hot.connection_state == State::Reset as u8
             && record.idle_ms.saturating_add(NETWORK_DELAY_MARGIN_MS) < hot.idle_ms(now.wrapping_ms_u32())
@@ -151,10 +152,13 @@ impl ReplicaApplier<'_> {
         }
         let merged = self.merge_directions(slot, &tcp_state_from_record(record, now));
         let has_newer_packet = self.advance_last_seen(slot, received.peer, record.idle_ms, now);
-        if was_expired && self.ownership().is_local_owner(slot) && self.sessions.is_past_timeout(slot, now) {
+        if was_expired
+            && (!was_shared || self.ownership().is_local_owner(slot))
+            && self.sessions.is_past_timeout(slot, now)
+        {
             // The session has already expired, although the sweep has not removed it yet. A peer's replica
             // does not change that.
-            self.ending().end_session(slot, EndReason::Aged);
+            self.ending().expire_session(slot);
             return ApplyOutcome::Corrected;
         }
         self.replication.record_peer_report(self.sessions, slot, received, self.clock);
