@@ -10,6 +10,8 @@ start_dhcp_peer() {
     cp "$examples/shaping/shape.sh" "$dir/$node/dhcp/"
     sed -i 's|^command = \[|&"./shape.sh", "10000", |' "$dir/$node/dhcp/namespace.toml"
   done
+  # `check_dhcp` pauses the server during fw1's renewals, which can take over a second on a busy machine.
+  sed -i 's/"-T", "1"/"-T", "3"/' "$dir/fw1/dhcp/namespace.toml"
 }
 
 # Like most providers, the server ends the subscriber's old session when a new one starts.

@@ -17,13 +17,16 @@ moved_to() { # NEW OLD EVENT
 reaches_remote() { on host ping -c 1 -W 1 "$remote"; }
 forwards_port() { on net timeout 2 bash -c "exec 3<>/dev/tcp/$1/443"; }
 has_more_leases() { [ "$(grep -c DHCPACK "$dir/peer.log")" -gt "$1" ]; }
+is_renewal_sent() {
+  on net ss -Hlun 'sport = :67' | grep -E '^UNCONN +[1-9]' && [ -z "$(on "service-$1" ss -Hun 'dport = :67')" ]
+}
 renew_lease() {
   local before
   before=$(grep -c DHCPACK "$dir/peer.log")
   # udhcpc misses an answer that arrives before it has closed its sending socket, which only a veth is fast enough for.
   kill -STOP "$dhcp_server"
   pkill -USR1 --ns "$(service_pids "$1" | head -n 1)" --nslist net -x busybox
-  sleep 0.5
+  await "the renewal has been sent" is_renewal_sent "$1"
   kill -CONT "$dhcp_server"
   await "the lease is renewed" has_more_leases "$before"
 }
