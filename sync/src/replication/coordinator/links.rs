@@ -43,10 +43,7 @@ impl ReplicationCoordinator {
         if let Some(member) = self.member_state_by_peer.get_mut(&node).filter(|member| uses_link(member)) {
             (member.incarnation_and_link_number, member.partially_applied_resync) = (None, None);
             member.resynced_sessions_by_shard.clear();
-            // The stall outlasted the link. The heartbeats that would reveal the missed updates may be lost too.
-            if has_stalled {
-                member.resync_completed_by_incarnation = None;
-            }
+            member.has_lost_link_in_stall = has_stalled;
         }
         self.reevaluate_cluster_view(now);
     }

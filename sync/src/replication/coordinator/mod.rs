@@ -15,8 +15,8 @@
 //!
 //! A node is out of sync:
 //!
-//! - after a stall, until every live in-sync peer has either kept its link and received the node's heartbeats
-//!   without interruption, or completed a resync;
+//! - after a stall, until every live in-sync peer has either received the node's heartbeats without
+//!   interruption or completed a resync;
 //! - after a partition, if its side had fewer in-sync nodes than the other side and its replication links
 //!   broke;
 //! - while its session table has no capacity for the sessions that live peers own;
@@ -73,6 +73,8 @@ struct MemberReplicationState {
     /// The peer incarnation that completed a resync to this node. Cleared when the peer restarts, or when
     /// this node finds that it missed updates during a stall or partition.
     resync_completed_by_incarnation: Option<u32>,
+    /// Set from the loss of the link during recovery from a stall until the peer's next heartbeat.
+    has_lost_link_in_stall: bool,
     /// Number of the replication link that carried the resync recorded in `resync_completed_by_incarnation`.
     completed_resync_link_number: u64,
     partially_applied_resync: Option<PartiallyAppliedResync>,

@@ -97,7 +97,9 @@ impl ReplicationCoordinator {
                     .resync_completed_by_incarnation
                     .filter(|incarnation| *incarnation == heartbeat.sender.incarnation);
             }
-            if is_recovering_from_stall && !heartbeat.lists_peer(self.local_incarnation) {
+            // Those heartbeats may have been lost, so a lost link counts too, unless the peer stalled as well.
+            let has_run_alone = std::mem::take(&mut member.has_lost_link_in_stall) && heartbeat.in_sync;
+            if is_recovering_from_stall && (has_run_alone || !heartbeat.lists_peer(self.local_incarnation)) {
                 member.resync_completed_by_incarnation = None;
             }
         }

@@ -356,6 +356,16 @@ fn stall_that_outlasts_the_link_requires_resync() {
 }
 
 #[test]
+fn stall_of_both_nodes_needs_no_resync() {
+    let mut coordinator = synced_coordinator();
+    coordinator.on_link_down(2, 1, Now(9_000));
+    coordinator.on_link_up(PEER_B, 2, Now(9_000));
+    run_with_heartbeats(&mut coordinator, 9_000, 9_200, &[heartbeat(PEER_B, false, &[LOCAL])]);
+    run_with_heartbeats(&mut coordinator, 9_200, 9_300, &[heartbeat(PEER_B, true, &[LOCAL])]);
+    assert!(coordinator.is_in_sync());
+}
+
+#[test]
 fn only_minority_side_resyncs_after_partition() {
     let after_partition = |members: &[u16], first_heartbeat: Heartbeat, links_break: bool| {
         let mut coordinator = coordinator_with_members(members);
