@@ -6,7 +6,7 @@ use tidegate_lab::lab::ScrapedMetrics;
 
 use crate::common::cluster::wait_members_converged;
 use crate::common::replication::start_synced_cluster;
-use crate::common::start_lab;
+use crate::common::{now, start_lab};
 
 /// Fails if reading counters sends commands to the workers, which would delay packets.
 #[lab_test]
@@ -14,15 +14,18 @@ fn reading_counters_sends_no_worker_commands() {
     const READS: u32 = 50;
     let lab = start_lab("numbers", |_| ());
     let commands = || lab.metrics().unwrap().sum("tidegate_worker_commands_total", &[]).unwrap();
-    let before = commands();
+    let (start, before) = (now(), commands());
     for _ in 0..READS {
         lab.json(&["port", "list"]).unwrap();
         lab.json(&["drops"]).unwrap();
         lab.metrics().unwrap();
     }
     // The liveness check accounts for one command per second.
-    let extra_commands = commands() - before;
-    assert!(extra_commands < f64::from(READS), "{extra_commands} commands for {READS} reads of each kind");
+    let extra_commands = commands() - before - start.elapsed().as_secs_f64();
+    assert!(
+        extra_commands < f64::from(READS / 2),
+        "{extra_commands:.0} commands for {READS} reads of each kind"
+    );
 }
 
 /// Fails if a removed member's series persist, which would show it as down and lagging forever.
