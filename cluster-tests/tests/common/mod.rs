@@ -290,11 +290,13 @@ pub fn parse_ip(text: &str) -> IpAddr {
 pub fn wait_for<T>(description: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
+        let checked_at = Instant::now();
         if let Some(found) = check() {
             return found;
         }
         assert!(start.elapsed() < WAIT_TIMEOUT, "{description}: not within {WAIT_TIMEOUT:?}");
-        std::thread::sleep(Duration::from_millis(20));
+        // Repeating an expensive check without a rest would take the CPU from the other labs.
+        sleep((3 * checked_at.elapsed()).clamp(Duration::from_millis(20), Duration::from_millis(200)));
     }
 }
 
