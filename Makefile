@@ -36,12 +36,9 @@ SKIP_JUMBO := $(if $(KERNEL_IS_OLD),--skip jumbo::)
 # Most tests wait for timers, so more threads than CPUs finish sooner.
 WAITING_TEST_THREADS := 8
 LAB_THREADS ?= 4
-# An empty value disables the reruns of failed lab tests.
-FAILED_FIRST := rerun
-LAB_TEST = $(if $(FAILED_FIRST),$(subst run-test.sh,rerun-failed.sh,$(TEST)),$(TEST))
 # The targets select tests by module: see docs/internals/testing.md#where-a-test-belongs.
-PARALLEL_LAB_TEST = $(LAB_TEST) --test lab -- --test-threads=$(LAB_THREADS) $(SKIP_JUMBO)
-SERIAL_LAB_TEST = $(LAB_TEST) --test serial $(1) -- --test-threads=1
+PARALLEL_LAB_TEST = $(TEST) --test lab -- --test-threads=$(LAB_THREADS) $(SKIP_JUMBO)
+SERIAL_LAB_TEST = $(TEST) --test serial $(1) -- --test-threads=1
 export TEST_TIMES := $(CURDIR)/target/test-times
 export TEST_REPEATS := $(CURDIR)/target/test-repeats
 LIST_REPEATS := cat "$(TEST_REPEATS)" 2>/dev/null || echo "no test was repeated"
@@ -162,7 +159,6 @@ chaos: setup build ## inject random faults into a pair with all features, and th
 
 soak: export TIDEGATE_LONG := 1
 soak: export TIDEGATE_IMPORT_SEEDS := 200
-soak: FAILED_FIRST :=
 soak: LAB_THREADS := 1
 soak: PACKAGES += chromium
 soak: build test-all test-browser ## run the long version of every test on the release build, then chaos tests (several hours)
