@@ -1,4 +1,4 @@
-//! Tests tunnels on realistic client networks: link loss, address changes, a small path MTU and IPv6.
+//! Tests tunnels on realistic client networks: link loss, address changes and IPv6.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -56,24 +56,4 @@ fn full_tunnel_prevents_leaks_and_survives_roaming() {
     wait_until("the download ends", || download.0.try_wait().unwrap().is_some());
     assert_eq!((download.0.wait().unwrap().success(), downloaded_bytes()), (true, 24 << 20));
     assert_eq!(gateway.authentication_count("password", "accepted"), 1);
-}
-
-/// Fails if packets that exceed the path MTU are dropped without an error to their sender.
-#[lab_test]
-fn download_works_over_small_path_mtu() {
-    let gateway = GatewayLab::start("gwnarrow", STAFF_GROUP_TOML);
-    let large_file = gateway.credentials.file_path("large").display().to_string();
-    run_in(None, "dd", &["if=/dev/zero", &format!("of={large_file}"), "bs=1M", "count=3"]).unwrap();
-    let host = gateway.lab.add_vpn_client_host("hotel", 21).unwrap();
-    // The MTU limits both directions, so larger packets do not arrive.
-    host.netns().ip("link set eth0 mtu 1300").unwrap();
-    let app = gateway.connect_user("ann", host, &["--app", "hotel"]);
-    let size = app.curl(&[
-        "--output",
-        "/dev/null",
-        "--write-out",
-        "%{size_download}",
-        &format!("{WEB_SERVER_URL}/large"),
-    ]);
-    assert_eq!(size.as_deref(), Some("3145728"));
 }

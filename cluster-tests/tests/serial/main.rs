@@ -26,6 +26,7 @@ mod simulation;
 mod switchover;
 mod table_full;
 mod tcp_model;
+mod tunnel_path_mtu;
 mod wireguard_flood;
 
 mod slow {
