@@ -1,4 +1,4 @@
-//! Simulates how a large cluster responds to SYN floods, and prints the results as a table (`tidegate-lab sim
+//! Simulates how a large cluster responds to floods, and prints the results as a table (`tidegate-lab sim
 //! --ageing`).
 //!
 //! The ageing decision ([`AgeingController`], one per node) and the timeouts are production code. Sessions are only
@@ -36,20 +36,34 @@ const MAX_REACTION_MS: u64 = 1_000;
 const RESTARTING_NODE: u16 = 2;
 const RESTART_INTERVAL_MS: u64 = 17_000;
 const STARTUP_DELAY_MAX_MS: u64 = 4_000;
+/// The silence after which a reset connection may be freed, if several nodes have forwarded it.
+const RESET_IDLE_MS: u64 = 3_000;
 
-/// A flood of unanswered SYNs. `syn_rate` maps the time in milliseconds to SYNs per second.
-struct SynFlood {
+struct Flood {
     name: &'static str,
+    /// Maps the time in milliseconds to unanswered SYNs per second.
     syn_rate: fn(u64) -> u64,
+    /// Connections that end with a RST, spread over all nodes. Their timeout outlasts the run.
+    resets_per_s: u64,
+    must_start_ageing: bool,
 }
 
-const FLOODS: [SynFlood; 3] = [
-    SynFlood { name: "steady", syn_rate: |ms| if ms < 120_000 { 500_000 } else { 0 } },
-    SynFlood {
+const STEADY: Flood = Flood {
+    name: "steady",
+    syn_rate: |ms| if ms < 120_000 { 500_000 } else { 0 },
+    resets_per_s: 0,
+    must_start_ageing: true,
+};
+const FLOODS: [Flood; 5] = [
+    STEADY,
+    Flood {
         name: "pulses of 10 s",
         syn_rate: |ms| if ms < 240_000 && ms / 10_000 % 2 == 0 { 600_000 } else { 0 },
+        ..STEADY
     },
-    SynFlood { name: "rising", syn_rate: |ms| if ms < 180_000 { ms * 4 } else { 0 } },
+    Flood { name: "rising", syn_rate: |ms| if ms < 180_000 { ms * 4 } else { 0 }, ..STEADY },
+    Flood { name: "resets", syn_rate: |_| 0, resets_per_s: 320_000, must_start_ageing: false },
+    Flood { name: "SYNs and resets", resets_per_s: 32_000, ..STEADY },
 ];
 
 /// The measurements for one flood.
@@ -71,8 +85,8 @@ struct FloodOutcome {
     has_ended_early: bool,
 }
 
-/// Runs all floods and prints the results. Returns true if aggressive ageing started in time for each flood,
-/// respected the dwell time, and stopped afterwards.
+/// Runs all floods and prints the results. Returns true if aggressive ageing started in time for each flood
+/// that needs it and for no other, respected the dwell time, and stopped afterwards.
 pub fn run() -> bool {
     println!(
         "{NODE_COUNT} nodes, {TABLE_CAPACITY} slots each, {BUSY_SESSIONS} busy sessions, watermarks {} and {} %, dwell {} s",
@@ -92,14 +106,14 @@ pub fn run() -> bool {
             flood.name,
             outcome.max_reaction_ms,
             outcome.transitions,
-            outcome.min_dwell_ms as f64 / 1e3,
+            outcome.min_dwell_ms.min(RUN_DURATION_MS) as f64 / 1e3,
             outcome.peak_slots as f64 * 100.0 / TABLE_CAPACITY as f64,
             outcome.peak_removals_per_s,
             outcome.refused_syns
         );
         passed &= ageing_stopped
             && !outcome.has_ended_early
-            && outcome.transitions >= 2
+            && (outcome.transitions > 0) == flood.must_start_ageing
             && outcome.max_reaction_ms <= MAX_REACTION_MS
             && outcome.min_dwell_ms >= WATERMARKS.aggressive_dwell_ms;
     }
@@ -110,16 +124,21 @@ pub fn run() -> bool {
     passed
 }
 
-/// Half-open sessions, as `(time in ms, count)` pairs, oldest first.
+/// Sessions of one kind, as `(time in ms, count)` pairs, oldest first.
 #[derive(Default)]
-struct HalfOpenSessions {
+struct CountedSessions {
     live: VecDeque<(u64, u64)>,
     /// Sessions that have expired but are still in the table.
     expired: VecDeque<(u64, u64)>,
     count: u64,
 }
 
-impl HalfOpenSessions {
+impl CountedSessions {
+    fn add(&mut self, now: u64, count: u64) {
+        self.live.push_back((now, count));
+        self.count += count;
+    }
+
     /// Expires sessions older than `timeout_ms` and frees those that the sweep has reached. Returns the
     /// number of slots freed.
     fn expire_and_sweep(&mut self, now: u64, timeout_ms: u64) -> u64 {
@@ -142,7 +161,7 @@ impl HalfOpenSessions {
     }
 }
 
-fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
+fn simulate(flood: &Flood) -> (FloodOutcome, bool) {
     let handshake = TimeoutClass {
         timeout_ms: Some(20_000),
         source: TimeoutSource::TcpInitial,
@@ -152,26 +171,37 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
     let mut rng = Rng::new(1);
     let mut nodes = vec![AgeingController::default(); usize::from(NODE_COUNT)];
     let (mut half_open, mut outcome) =
-        (HalfOpenSessions::default(), FloodOutcome { min_dwell_ms: u64::MAX, ..FloodOutcome::default() });
+        (CountedSessions::default(), FloodOutcome { min_dwell_ms: u64::MAX, ..FloodOutcome::default() });
     // The committed ageing state, and each node's possibly stale view of it.
     let (mut committed, mut node_views) =
         (CommittedAgeingMode::default(), vec![CommittedAgeingMode::default(); usize::from(NODE_COUNT)]);
     let mut pending_change: Option<(u64, AgeingModeSwitch)> = None;
     let (mut crossed_at, mut last_transition, mut recent_removals) = (None, None, VecDeque::new());
+    let mut reset_by_node: [CountedSessions; NODE_COUNT as usize] = Default::default();
     let mut startup_delays_ms: [u64; 2] = [0; 2];
     for now in (0..RUN_DURATION_MS).step_by(STEP_MS as usize) {
         let new_syns = (flood.syn_rate)(now) * STEP_MS / 1_000;
-        let free_slots = TABLE_CAPACITY - BUSY_SESSIONS - half_open.count;
+        let reset_count: u64 = reset_by_node.iter().map(|it| it.count).sum();
+        let free_slots = TABLE_CAPACITY.saturating_sub(BUSY_SESSIONS + reset_count + half_open.count);
         outcome.refused_syns += new_syns.saturating_sub(free_slots);
-        half_open.live.push_back((now, new_syns.min(free_slots)));
-        half_open.count += new_syns.min(free_slots);
-        // The flood arrives at the first node, which therefore ages its sessions.
+        half_open.add(now, new_syns.min(free_slots));
+        let used_slots: u64 = BUSY_SESSIONS + reset_count + half_open.count;
+        // Real peers see figures up to 70 ms old. At these rates the error is at most one percent, so it is ignored.
+        let tables: Vec<TableUsage> = (1..)
+            .zip(&reset_by_node)
+            .map(|(node, reset)| TableUsage {
+                node,
+                owned_sessions: BUSY_SESSIONS / u64::from(NODE_COUNT)
+                    + reset.count
+                    + if node == 1 { half_open.count } else { 0 },
+                used_slots,
+                capacity: TABLE_CAPACITY,
+            })
+            .collect();
+        let mut removals: u64 = 0;
+        // The SYNs arrive at the first node, which therefore ages their sessions.
         let aggressive: Vec<bool> = (1..=NODE_COUNT)
             .map(|local_node| {
-                // Real peers see figures up to 70 ms old. At these rates the error is at most one percent, so
-                // it is ignored.
-                let tables: Vec<_> =
-                    (1..=NODE_COUNT).map(|node| table_usage(node, half_open.count)).collect();
                 let view = &mut node_views[usize::from(local_node) - 1];
                 if rng.chance_per_mille(800) {
                     *view = committed;
@@ -185,7 +215,7 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
                 }
                 let [has_policy, has_heartbeats] = startup_delays_ms.map(|delay_ms| uptime_ms >= delay_ms);
                 let empty_table =
-                    [TableUsage { owned_sessions: 0, used_slots: 0, ..table_usage(local_node, 0) }];
+                    [TableUsage { owned_sessions: 0, used_slots: 0, ..tables[usize::from(local_node) - 1] }];
                 let inputs = AgeingInputs {
                     local_node,
                     table_usage: if has_heartbeats { &tables } else { &empty_table },
@@ -197,6 +227,12 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
                 } else {
                     AgeingWatermarks { high_percent: 100, ..WATERMARKS }
                 };
+                let reset: &mut CountedSessions = &mut reset_by_node[usize::from(local_node) - 1];
+                reset
+                    .add(now, (flood.resets_per_s * STEP_MS / 1_000).min(free_slots) / u64::from(NODE_COUNT));
+                if watermarks.is_low_reached(inputs.table_usage) {
+                    removals += reset.expire_and_sweep(now, RESET_IDLE_MS);
+                }
                 let decision = controller.evaluate(&inputs, &watermarks, Now(now));
                 outcome.has_ended_early |= tables[0].percent() >= f64::from(WATERMARKS.low_percent)
                     && decision.switch_to_propose.as_ref().is_some_and(|it| !it.switches_to_aggressive);
@@ -213,31 +249,21 @@ fn simulate(flood: &SynFlood) -> (FloodOutcome, bool) {
             let before = last_transition.replace(now);
             outcome.min_dwell_ms = outcome.min_dwell_ms.min(before.map_or(u64::MAX, |before| now - before));
         }
-        let is_above =
-            (BUSY_SESSIONS + half_open.count) * 100 > TABLE_CAPACITY * u64::from(WATERMARKS.high_percent);
+        let is_above = used_slots * 100 > TABLE_CAPACITY * u64::from(WATERMARKS.high_percent);
         if is_above && !aggressive.iter().all(|on| *on) {
             outcome.max_reaction_ms = outcome.max_reaction_ms.max(now - *crossed_at.get_or_insert(now));
         } else {
             crossed_at = None;
         }
         recent_removals.push_back(
-            half_open.expire_and_sweep(now, if aggressive[0] { aggressive_timeout_ms } else { 20_000 }),
+            removals
+                + half_open.expire_and_sweep(now, if aggressive[0] { aggressive_timeout_ms } else { 20_000 }),
         );
         if recent_removals.len() as u64 > 1_000 / STEP_MS {
             recent_removals.pop_front();
         }
         outcome.peak_removals_per_s = outcome.peak_removals_per_s.max(recent_removals.iter().sum());
-        outcome.peak_slots = outcome.peak_slots.max(BUSY_SESSIONS + half_open.count);
+        outcome.peak_slots = outcome.peak_slots.max(used_slots);
     }
     (outcome, !committed.is_aggressive)
-}
-
-fn table_usage(node: u16, half_open: u64) -> TableUsage {
-    let owned = BUSY_SESSIONS / u64::from(NODE_COUNT) + if node == 1 { half_open } else { 0 };
-    TableUsage {
-        node,
-        owned_sessions: owned,
-        used_slots: BUSY_SESSIONS + half_open,
-        capacity: TABLE_CAPACITY,
-    }
 }

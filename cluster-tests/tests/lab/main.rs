@@ -35,6 +35,7 @@ mod health;
 mod host_names;
 mod icmp;
 mod icmp_errors;
+mod idle_connections;
 mod idle_timeouts;
 mod import_differential;
 mod import_nft_script;

@@ -27,7 +27,7 @@ pub(crate) fn open_connection(lab: &TestLab, address: SocketAddr) -> [TcpStream;
     [client, server]
 }
 
-fn assert_reset(stream: &mut TcpStream, endpoint_name: &str) {
+pub(crate) fn assert_reset(stream: &mut TcpStream, endpoint_name: &str) {
     let result = stream.read(&mut [0; 16]).map_err(|error| error.kind());
     assert_eq!(result, Err(ErrorKind::ConnectionReset), "the {endpoint_name}");
 }
@@ -37,15 +37,17 @@ fn assert_reset(stream: &mut TcpStream, endpoint_name: &str) {
 fn j7_expired_session_resets_both_endpoints() {
     let lab = shared_lab(DEFAULT_POLICY);
     let with_tcp_rst = DEFAULT_POLICY.replace("action = \"permit\"", "action = \"permit\"\ntcp_rst = true");
-    reload_policy(&lab, &with_tcp_rst, "[timeouts]\ntcp = 2");
     for (address, sender) in [
         (lab.server_v4(7100), 1),
         (lab.server_v6(7101), 1),
         (lab.server_v4(7102), 0),
         (lab.server_v6(7103), 0),
     ] {
+        // The rule gets `tcp_rst` only after the expiry, which would otherwise reset the connection.
+        reload_policy(&lab, DEFAULT_POLICY, "[timeouts]\ntcp = 2");
         let mut streams = open_connection(&lab, address);
         wait_until("the session's end", || lab.sessions(&[]).unwrap().is_empty());
+        reload_policy(&lab, &with_tcp_rst, "");
         streams[sender].write_all(b"anybody there?").unwrap();
         let [mut client, mut server] = streams;
         assert_reset(&mut server, "server");

@@ -508,6 +508,11 @@ impl Policy {
         self.never_timeout_fallbacks.get(&class).copied()
     }
 
+    /// Returns true if `class` replaces a `never` class.
+    pub fn is_never_timeout_fallback(&self, class: TimeoutClassId) -> bool {
+        self.never_timeout_fallbacks.values().any(|fallback| *fallback == class)
+    }
+
     /// Returns all timeout classes known to the process when this revision was compiled, indexed by
     /// `TimeoutClassId`.
     #[inline]

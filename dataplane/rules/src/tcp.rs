@@ -46,6 +46,8 @@ pub struct TcpPolicy {
     /// True if any enabled rule replies to TCP packets without a session, through `tcp_rst` (J7) or `reject`
     /// (J1).
     pub replies_to_sessionless_packets: bool,
+    /// True if any enabled rule has `tcp_rst = true`.
+    pub has_tcp_rst_rules: bool,
     /// True if any enabled rule has `tcp_checks = false`.
     pub has_unchecked_rules: bool,
     /// The value to which the MSS option of SYNs is clamped (J8).
@@ -93,6 +95,7 @@ pub(crate) fn compile_tcp_policy(
             .rules
             .iter()
             .any(|r| r.enabled && (r.tcp_rst || r.action == Action::Reject)),
+        has_tcp_rst_rules: file.rules.iter().any(|rule| rule.enabled && rule.tcp_rst),
         has_unchecked_rules: file.rules.iter().any(|rule| rule.enabled && rule.skips_tcp_checks),
         mss_max: file.mss.all_tcp,
         syn_check_in_tunnel: t.syn_check_in_tunnel,

@@ -65,8 +65,7 @@ pub struct RuleDetails {
     pub session_ttl: Option<String>,
     /// True if first packets are logged.
     pub log: bool,
-    /// True if a connection of this rule that has lost its session is reset. Both endpoints get a RST when
-    /// `syn_check` drops the connection's next packet.
+    /// True if both endpoints get a RST when a connection of this rule loses its session.
     #[serde(rename = "tcp_rst")]
     pub reset_on_lost_session: bool,
     /// False if the SYN and sequence checks are off for the rule's connections; null: `[tcp]` decides.

@@ -118,7 +118,7 @@ impl PacketPipeline for ReplicatedEngine {
     }
 
     fn poll_replication(&mut self, now: Now) -> ReplicationPollResult {
-        match &mut self.replicator {
+        let mut result: ReplicationPollResult = match &mut self.replicator {
             Some(replicator) => {
                 let progress = replicator.exchange_session_updates(&mut self.engine.shard_state, now);
                 self.engine.release_queued_packets(now);
@@ -129,7 +129,12 @@ impl PacketPipeline for ReplicatedEngine {
                 }
             }
             None => ReplicationPollResult::IDLE,
+        };
+        if self.engine.shard_state.has_queued_resets() {
+            // Each pass of the worker sends one outbox of them.
+            result.next_poll_delay_ms = result.next_poll_delay_ms.min(2);
         }
+        result
     }
 
     fn has_pending_input(&self) -> bool {

@@ -31,6 +31,20 @@ pub struct AgeingWatermarks {
     pub aggressive_dwell_ms: u64,
 }
 
+impl AgeingWatermarks {
+    /// Returns true if ageing is enabled, and the cluster or any table is at or above the low watermark.
+    pub fn is_low_reached(&self, tables: &[TableUsage]) -> bool {
+        self.high_percent < 100 && highest_occupancy_percent(tables) >= f64::from(self.low_percent)
+    }
+}
+
+fn highest_occupancy_percent(tables: &[TableUsage]) -> f64 {
+    tables
+        .iter()
+        .map(TableUsage::percent)
+        .fold(SessionTableOccupancy::from_tables(tables).percent(), f64::max)
+}
+
 /// The ageing mode that the cluster last committed.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct CommittedAgeingMode {
@@ -263,12 +277,8 @@ fn reason_to_end_aggressive(tables: &[TableUsage], watermarks: &AgeingWatermarks
     if watermarks.high_percent >= 100 {
         return Some("the policy no longer enables aggressive ageing".to_owned());
     }
-    let fullest = tables
-        .iter()
-        .map(TableUsage::percent)
-        .fold(SessionTableOccupancy::from_tables(tables).percent(), f64::max);
-    let low = watermarks.low_percent;
-    (fullest < f64::from(low)).then(|| {
+    let (fullest, low) = (highest_occupancy_percent(tables), watermarks.low_percent);
+    (!watermarks.is_low_reached(tables)).then(|| {
         format!("the fullest session table is {fullest:.1} % full, below the low watermark of {low} %")
     })
 }

@@ -274,6 +274,7 @@ impl SessionWorld {
         for worker in &mut node.workers {
             worker.engine.shard_state.set_table_pressure(TablePressure {
                 aggressive_ageing: aggressive,
+                has_reached_low_watermark: aggressive,
                 ..TablePressure::default()
             });
         }

@@ -6,12 +6,15 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | `reset_queue` | TCP resets for the endpoints of ended sessions |
 //! | `sweep_cursor` | Position and rate limits of the sweep |
 //! | `unanswered` | Recent flows that got no reply |
 
+mod reset_queue;
 mod sweep_cursor;
 mod unanswered;
 
+pub(in crate::engine) use reset_queue::{QueuedReset, ResetQueue, ResetStep, RoutedReset};
 pub(in crate::engine) use sweep_cursor::SweepCursor;
 pub(in crate::engine) use unanswered::UnansweredFlows;
 

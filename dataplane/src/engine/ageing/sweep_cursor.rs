@@ -69,6 +69,11 @@ impl SweepCursor {
         take_token(&mut self.deletion_tokens)
     }
 
+    /// Like `take_deletion_token`, but leaves half of the burst to ageing and to new flows.
+    pub(in crate::engine) fn take_spare_deletion_token(&mut self) -> bool {
+        self.deletion_tokens > DELETION_BURST_MAX / 2 && self.take_deletion_token()
+    }
+
     /// Returns true if a token for replicating an idle session is available, without consuming it. Sessions
     /// that get no token are sent in the next pass.
     pub(in crate::engine) fn has_idle_update_token(&self) -> bool {

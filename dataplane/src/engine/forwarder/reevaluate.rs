@@ -149,7 +149,7 @@ impl Forwarder {
             shared.into_iter().for_each(|slot| state.mark_evaluated_without_packet(slot));
             return;
         };
-        let policy: &Policy = policy.for_existing_sessions();
+        let (policy, now): (&Policy, Now) = (policy.for_existing_sessions(), state.clock);
         let flows: ArrayVec<_, BATCH_MAX> =
             slots.iter().map(|slot| state.evaluator().policy_input(*slot)).collect();
         let tuples: ArrayVec<Tuple, BATCH_MAX> = flows.iter().map(|flow| flow.tuple).collect();
@@ -162,17 +162,11 @@ impl Forwarder {
                 policy.evaluate_with_prefix_position(from_zone, to_zone, &tuple, is_dnat, position);
             let decision = state.evaluator().reject_if_nat_invalid(*slot, decision);
             if decision.action == Action::Permit {
-                // Mark the session as evaluated. Its rule and timeout are updated on its next packet (F7).
                 state.mark_evaluated_without_packet(*slot);
                 state.settings().assign_limit(*slot, decision.limit);
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
-                // Do not extend the timeout of a session that has already idled out.
-                if state.sessions.is_shared_with_peer(*slot)
-                    && !state.sessions.is_past_timeout(*slot, state.clock)
-                {
-                    state.settings().apply_policy_to_replica(*slot, true);
-                }
+                state.settings().apply_policy_without_packet(*slot, &decision, now);
             } else if state.evaluator().is_kept_until_policy_confirmed(*slot) {
                 // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed
                 // or rolled back.

@@ -1,18 +1,17 @@
 //! Sends TCP resets when the policy refuses a connection or this node has no session for it (J1, J7). Both
-//! endpoints get a reset that they will accept. Resets share a rate limit with the ICMP errors that the
-//! engine generates.
+//! endpoints get a reset that they will accept. Resets that answer a packet share a rate limit with the ICMP
+//! errors that the engine generates.
 
 use crate::addr::proto;
 use crate::drops::DropReason;
+use crate::engine::ageing::{QueuedReset, ResetStep, RoutedReset};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
-use crate::engine::path::SessionRoute;
 use crate::engine::{Forwarder, Frame, SessionFilter, ShardState, Verdict};
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
-use crate::route::{Egress, PacketTuples, RouteResolution};
+use crate::route::{Egress, NextHop, PacketTuples, RouteResolution};
 use crate::session::record::cold_flag;
-use crate::session::tcp::rst_seq_and_ack;
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
@@ -223,31 +222,65 @@ impl Forwarder {
         trigger: RevocationTrigger,
     ) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
         state.sessions.unoffload(slot);
-        let (mut zones, cold) = (state.sessions.hot(slot).ingress_zones, *state.sessions.cold_lines(slot));
-        // Route and translate each reset like a packet from the opposite endpoint.
-        let resets = [Direction::Reply, Direction::Original].map(|direction| {
-            let SessionRoute { resolution: route, new_zone, .. } =
-                state.router().current_route(slot, direction);
-            zones[direction.opposite()] = new_zone.unwrap_or(zones[direction.opposite()]);
-            (
-                state.nat.sent_tuple(&state.sessions, slot, direction),
-                self.generated_packet_egress(state, route),
-            )
-        });
+        let resets =
+            state.router().resets(slot).map(|it| (it, self.generated_packet_egress(state, it.route)));
         if resets.iter().any(|(_, route)| matches!(route, Err(Some(_))))
-            && cold.flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
+            && state.sessions.cold_lines(slot).flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
         {
             if trigger == RevocationTrigger::Sweep {
                 state.sessions.cold_mut(slot).flags |= cold_flag::REJECT_AWAITING_NEIGHBOUR;
             }
             return None;
         }
-        let routed = Direction::BOTH.into_iter().zip(resets).filter_map(|(direction, (tuple, route))| {
-            let (seq, ack) = rst_seq_and_ack(&cold.tracking_by_direction, direction);
-            let egress: Egress = route.ok().filter(|egress| egress.zone == Some(zones[direction]))?;
-            Some((TcpReset { tuple, seq, ack }, egress))
+        let routed = resets.into_iter().filter_map(|(reset, egress)| {
+            Some((reset.segment, egress.ok().filter(|egress| egress.zone == Some(reset.zone))?))
         });
         Some(routed.collect())
+    }
+
+    /// Fills the rest of the outbox with resets for sessions that have ended.
+    #[inline]
+    pub(super) fn send_queued_resets(&mut self, state: &mut ShardState) {
+        while self.outbox.free_packet_slots() > 0
+            && let Some(entry) = state.reset_queue.pop(state.clock)
+        {
+            if entry.is_confirmed || self.is_exclusively_active() && self.is_active_for_all_groups(state) {
+                self.send_or_defer_reset(state, entry);
+            }
+        }
+    }
+
+    pub(super) fn is_active_for_all_groups(&self, state: &ShardState) -> bool {
+        state.policy().is_some_and(|policy| {
+            !policy.groups().is_empty()
+                && policy.groups().iter().all(|group| self.is_active_for_group(group.id, state.clock))
+        })
+    }
+
+    #[cold]
+    fn send_or_defer_reset(&mut self, state: &mut ShardState, entry: QueuedReset) {
+        let RoutedReset { segment, mut route, zone } = entry.reset;
+        // The neighbours may have changed since the session ended.
+        if let RouteResolution::Routed { port, next_hop, .. } = route {
+            let hop = NextHop { port: Some(port), gateway: Some(next_hop), weight: 1, mtu: None };
+            route = state.routes.resolve_hop(&hop, segment.tuple.dst);
+        }
+        let egress: Egress = match self.generated_packet_egress(state, route) {
+            Ok(egress) if egress.zone == Some(zone) => egress,
+            Err(Some(_)) if state.reset_queue.defer(entry, state.clock) => return,
+            _ => {
+                state.counters.resets_dropped += u64::from(entry.step != ResetStep::Probe);
+                return;
+            }
+        };
+        if entry.step == ResetStep::Probe {
+            self.outbox.push(egress.port, |out| segment.write_keepalive(out, egress.src_mac, egress.dst_mac));
+        } else {
+            self.queue_reset(state, &segment, &egress);
+        }
+        if entry.step == ResetStep::ResetThenProbe {
+            state.reset_queue.schedule_probe(entry, state.clock);
+        }
     }
 
     fn send_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress, now: Now) {

@@ -48,9 +48,13 @@ impl Forwarder {
             0 => {}
             slot_count => self.sweep_slots(state, slot_count, now),
         }
+        self.send_queued_resets(state);
     }
 
     fn sweep_slots(&mut self, state: &mut ShardState, slot_count: u32, now: Now) {
+        if !self.is_active_for_all_groups(state) {
+            state.reset_queue.last_standby_at = now;
+        }
         let mut found: ArrayVec<SlotId, MAX_SESSIONS_PER_SWEEP_STEP> = ArrayVec::new();
         let first_slot: u32 = state.sweep_cursor.next_slot();
         state.sessions.merge_offloaded_range(first_slot..first_slot.saturating_add(slot_count));
@@ -90,6 +94,7 @@ impl Forwarder {
             }
         }
         stale.chunks(BATCH_MAX).for_each(|slots| self.reevaluate_sessions(state, slots));
+        state.admission().end_dead_connections(scanned.clone());
         state.sessions.mark_next_hops_used(scanned, &state.routes, state.routing.egress_generation, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;

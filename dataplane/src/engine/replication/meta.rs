@@ -23,9 +23,8 @@ pub(super) mod meta_flag {
     pub(in crate::engine::replication) const PEER_REPORTED_PACKET: u8 = 1 << 2;
     /// The session replaced an earlier session with the same tuple.
     pub(in crate::engine::replication) const HAS_SUPERSEDED_ID: u8 = 1 << 3;
-    /// The active policy has a shorter timeout than the one that the session retains. The shorter one applies
-    /// from the next packet seen by any node (F7).
-    pub(in crate::engine::replication) const SHORTER_TIMEOUT_PENDING: u8 = 1 << 4;
+    /// The active policy has another timeout, which applies from the next packet seen by any node (F7).
+    pub(in crate::engine::replication) const TIMEOUT_PENDING: u8 = 1 << 4;
     /// Not replicated yet, because the session is younger than `min_age_s`.
     pub(in crate::engine::replication) const BELOW_MIN_AGE: u8 = 1 << 5;
     /// A peer dropped its copy on grounds that do not hold on this node, and the owner may lack the session.

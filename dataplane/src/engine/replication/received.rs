@@ -205,16 +205,14 @@ impl Replication {
         meta.set_flag(meta_flag::PEER_REPORTED_PACKET, true);
     }
 
-    /// Returns true if the active policy has a shorter timeout that applies from the next packet (F7).
-    pub(in crate::engine) fn is_shorter_timeout_pending(&self, slot: SlotId) -> bool {
-        self.active
-            .as_ref()
-            .is_some_and(|r| r.session_meta.get(slot).has_flag(meta_flag::SHORTER_TIMEOUT_PENDING))
+    /// Returns true if the active policy has another timeout that applies from the next packet (F7).
+    pub(in crate::engine) fn is_timeout_pending(&self, slot: SlotId) -> bool {
+        self.active.as_ref().is_some_and(|r| r.session_meta.get(slot).has_flag(meta_flag::TIMEOUT_PENDING))
     }
 
-    pub(in crate::engine) fn set_shorter_timeout_pending(&mut self, slot: SlotId, is_pending: bool) {
+    pub(in crate::engine) fn set_timeout_pending(&mut self, slot: SlotId, is_pending: bool) {
         if let Some(r) = &mut self.active {
-            r.session_meta.get_mut(slot).set_flag(meta_flag::SHORTER_TIMEOUT_PENDING, is_pending);
+            r.session_meta.get_mut(slot).set_flag(meta_flag::TIMEOUT_PENDING, is_pending);
         }
     }
 

@@ -38,6 +38,8 @@ const NEXT_HOP_ACTIVITY_WINDOW_MS: u32 = 2_000;
 pub struct TablePressure {
     /// Aggressive ageing is active (J21).
     pub aggressive_ageing: bool,
+    /// Ageing is configured and an occupancy has reached its low watermark, so dead connections end early (J20).
+    pub has_reached_low_watermark: bool,
     /// The node is in a cluster, so its table must leave space for other nodes' sessions.
     pub is_clustered: bool,
     /// The number of unreserved slots that the fullest peer has left, if that peer is at least half full.

@@ -13,6 +13,7 @@ pub(in crate::engine) struct Activation {
     /// Number of times a policy has been activated or withdrawn. `stamp` is derived from it.
     pub(in crate::engine) generation: u32,
     pub(in crate::engine) stamp: PolicyActivationStamp,
+    pub(in crate::engine) activated_at: Now,
     /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
     /// back.
     pub(in crate::engine) is_unconfirmed: bool,
@@ -29,6 +30,7 @@ impl Activation {
             lists_changed_at: Now(0),
             generation: 0,
             stamp: PolicyActivationStamp::from(0),
+            activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
             joined_cluster_at: Now(0),

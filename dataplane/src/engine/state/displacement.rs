@@ -10,11 +10,14 @@ use crate::session::replica::DeletionClaim;
 use crate::session::{EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
+use std::ops::Range;
 
 /// Maximum number of candidates per displacement that turn out to have completed in the XDP fast path.
 const COMPLETED_CANDIDATES_MAX: usize = 32;
 /// Maximum number of excess handshakes that one call of the sweep ends.
 const TRIMMED_PER_SWEEP_MAX: usize = 256;
+const DEAD_CONNECTIONS_PER_SWEEP_MAX: usize = 1024;
+
 impl Admission<'_> {
     /// Removes the oldest handshake to `destination`, or the oldest of all if that is `None`. Returns false if
     /// there is none, or if peers could not keep up with another deletion.
@@ -135,6 +138,25 @@ impl Admission<'_> {
         );
         self.admission_state.candidate_searches = searches;
         found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
+    }
+
+    /// Ends the dead connections in `slots` if the low watermark is reached (J20). The sweep calls this.
+    pub(in crate::engine) fn end_dead_connections(&mut self, slots: Range<u32>) {
+        if !self.sessions.pressure().has_reached_low_watermark
+            || self.sessions.expiry_times().is_ageing_suspended()
+        {
+            return;
+        }
+        let mut ended: usize = 0;
+        for slot in slots.map(SlotId) {
+            if self.limit_check().is_dead_connection(slot, self.sessions.hot(slot)) {
+                if ended == DEAD_CONNECTIONS_PER_SWEEP_MAX || !self.sweep_cursor.take_spare_deletion_token() {
+                    return;
+                }
+                self.end_finished_session(slot);
+                ended += 1;
+            }
+        }
     }
 
     fn end_finished_session(&mut self, slot: SlotId) {

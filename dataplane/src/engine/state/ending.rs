@@ -1,6 +1,7 @@
 //! Ends sessions, and catches up with connections that have closed in the XDP fast path.
 
 use crate::addr::proto;
+use crate::engine::ageing::ResetStep;
 use crate::engine::hot_flag;
 use crate::engine::replication::{deletion_record, is_permanently_replaceable};
 use crate::engine::state::owners::Ending;
@@ -13,26 +14,81 @@ use crate::table::SlotId;
 const FASTPATH_TCP_STATES: [State; 4] =
     [State::Established, State::HalfClosed, State::TimeWait, State::Closed];
 
+/// Time after a takeover in which hosts may still send through the previous node.
+const TAKEOVER_OVERLAP_MS: u64 = 1_000;
+
 impl Ending<'_> {
     /// Ends a session: counts the removal, reports it to peers, watchers and the log, and frees the slot
     /// immediately.
     pub(in crate::engine) fn end_session(&mut self, slot: SlotId, reason: EndReason) {
-        let claim: Option<DeletionClaim> =
-            if reason == EndReason::Aged { self.ownership().expiry_claim(slot) } else { None };
-        self.end_session_with_claim(slot, reason, claim);
+        match reason {
+            EndReason::Aged => return self.age_out(slot, !self.replication.is_enabled()),
+            EndReason::Cleared => self.queue_resets(slot, reason, true),
+            _ => (),
+        }
+        self.end_session_with_claim(slot, reason, None);
     }
 
-    /// Like `end_session`, but peers keep the session if `claim` does not hold for them.
+    /// Ends an expired session. `is_confirmed` is true if it cannot continue on any peer.
+    pub(super) fn age_out(&mut self, slot: SlotId, is_confirmed: bool) {
+        self.queue_resets(slot, EndReason::Aged, is_confirmed);
+        self.end_session_with_claim(slot, EndReason::Aged, self.ownership().expiry_claim(slot));
+    }
+
+    /// Queues the resets that `tcp_rst` requires for a session that is about to end.
+    pub(super) fn queue_resets(&mut self, slot: SlotId, reason: EndReason, is_confirmed: bool) {
+        self.leave_fastpath(slot);
+        if !self.evaluator().needs_resets(slot) {
+            return;
+        }
+        let is_confirmed: bool =
+            is_confirmed && (reason == EndReason::Cleared || !self.may_continue_in_other_session(slot));
+        let was_on_peer: bool = !self.replication.was_last_packet_local(self.sessions, slot);
+        let idle_ms: u64 = u64::from(self.sessions.hot(slot).idle_ms(self.clock.wrapping_ms_u32()));
+        // A connection that a standby has forwarded does not depend on the groups.
+        if !is_confirmed
+            && was_on_peer
+            && idle_ms + TAKEOVER_OVERLAP_MS < self.clock.ms_since(self.reset_queue.last_standby_at)
+        {
+            return;
+        }
+        // By the time that a connection expires, live peers have reported its last packet.
+        let may_be_outdated: bool = was_on_peer
+            && (reason == EndReason::Cleared
+                || self
+                    .cluster_view
+                    .as_ref()
+                    .is_some_and(|it| self.ownership().involves_lost_peer(it, slot)));
+        let step: ResetStep = if may_be_outdated { ResetStep::ResetThenProbe } else { ResetStep::Reset };
+        for reset in self.router().resets(slot) {
+            self.counters.resets_dropped += u64::from(!self.reset_queue.push(reset, step, is_confirmed));
+        }
+    }
+
+    /// Returns true if a peer may have picked up the connection midstream, and so knows nothing about this session.
+    fn may_continue_in_other_session(&self, slot: SlotId) -> bool {
+        let is_replicated: bool = !self.sessions.is_local_only(slot)
+            && (self.sessions.is_shared_with_peer(slot) || self.replication.was_ever_in_change_log(slot));
+        self.replication.is_enabled()
+            && !is_replicated
+            && self.policy.as_ref().is_some_and(|it| !it.tcp().syn_check || it.tcp().has_unchecked_rules)
+    }
+
+    fn leave_fastpath(&mut self, slot: SlotId) {
+        self.sessions.unoffload(slot);
+        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
+            self.apply_fastpath_tcp_flags(slot);
+        }
+    }
+
+    /// Like `end_session`, but queues no resets, and peers keep the session if `claim` does not hold for them.
     pub(in crate::engine) fn end_session_with_claim(
         &mut self,
         slot: SlotId,
         reason: EndReason,
         claim: Option<DeletionClaim>,
     ) {
-        self.sessions.unoffload(slot);
-        if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
-            self.apply_fastpath_tcp_flags(slot);
-        }
+        self.leave_fastpath(slot);
         if reason == EndReason::Aged {
             let hot = self.sessions.hot(slot);
             let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
@@ -93,7 +149,10 @@ impl Ending<'_> {
         if self.replication.is_enabled() && !self.ownership().is_local_owner(slot) {
             self.discard_replica(slot);
         } else {
-            self.end_session(slot, EndReason::Aged);
+            // The packet that found the session gets a reset anyway, but behind NAT only its sender would.
+            let has_absent_peer: bool = self.replication.is_known_to_absent_peer(self.sessions, slot)
+                || self.cluster_view.as_ref().is_some_and(|view| view.has_unreachable_members);
+            self.age_out(slot, !has_absent_peer);
         }
     }
 

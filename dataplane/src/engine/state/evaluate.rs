@@ -6,11 +6,12 @@ use crate::engine::limits::NewFlow;
 use crate::engine::path::Permission;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::state::owners::Evaluator;
+use crate::engine::state::ownership::is_open_connection;
 use crate::engine::{ShardState, hot_flag};
 use crate::names::ZoneId;
-use crate::session::Direction;
 use crate::session::record::local_flag;
 use crate::session::replica::{DeletionClaim, PolicyVersion};
+use crate::session::{Direction, State};
 use crate::table::SlotId;
 use crate::time::Now;
 use std::cmp::Ordering;
@@ -92,6 +93,15 @@ impl Evaluator<'_> {
     /// Returns `None` unless the policy permits the session.
     pub(in crate::engine) fn decision_if_permitted(&self, slot: SlotId) -> Option<PolicyDecision> {
         self.policy_decision(slot).filter(|decision| decision.action == Action::Permit)
+    }
+
+    /// Returns true for an open connection whose rule has `tcp_rst = true` (J7).
+    #[inline]
+    pub(super) fn needs_resets(&self, slot: SlotId) -> bool {
+        let hot = self.sessions.hot(slot);
+        self.policy.as_ref().is_some_and(|policy| policy.tcp().has_tcp_rst_rules)
+            && is_open_connection(State::from_u8(hot.connection_state))
+            && self.decision_if_permitted(slot).is_some_and(|decision| decision.tcp_rst)
     }
 
     /// Returns the decision that would permit a reply of this session on a node that does not have the session.

@@ -21,6 +21,17 @@ impl LimitCheck<'_> {
             .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
     }
 
+    /// Returns true for a closed or reset connection that this node owns and may displace. A refused handshake is not
+    /// a connection.
+    #[inline]
+    pub(super) fn is_dead_connection(&self, slot: SlotId, hot: &HotLine) -> bool {
+        State::from_u8(hot.connection_state).is_closing()
+            && Shortage::Slots.looks_finished(hot, self.clock)
+            && self.sessions.cold_lines(slot).counted_in & count_flag::HANDSHAKE == 0
+            && self.ownership().is_local_owner(slot)
+            && self.is_displaceable(slot, &Shortage::Slots)
+    }
+
     /// Returns false for most sessions that cannot be displaced, usually from the hot line alone.
     #[inline]
     pub(super) fn is_candidate(&self, slot: SlotId, hot: &HotLine, shortage: &Shortage) -> bool {

@@ -48,7 +48,7 @@ pub(super) mod track;
 use crate::addr::{Addr, SessionKey};
 use crate::drops::DropReason;
 use crate::engine::EngineConfig;
-use crate::engine::ageing::{SweepCursor, UnansweredFlows};
+use crate::engine::ageing::{ResetQueue, SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::fastpath::FastPathPoller;
 use crate::engine::limits::{AdmissionState, Limits};
@@ -149,6 +149,7 @@ pub struct ShardState {
     pub(in crate::engine) queued_packet_waits: QueuedPacketWaitFlags,
     pub(in crate::engine) replication_progress: ReplicationProgress,
     pub(in crate::engine) unanswered_flows: UnansweredFlows,
+    pub(in crate::engine) reset_queue: ResetQueue,
 }
 
 impl ShardState {
@@ -187,6 +188,7 @@ impl ShardState {
                 round_trip_us: None,
             },
             unanswered_flows: UnansweredFlows::default(),
+            reset_queue: ResetQueue::new(config.icmp_errors_per_s),
         })
     }
 
@@ -196,6 +198,10 @@ impl ShardState {
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
+        self.activation.activated_at = self.clock;
+        if policy.tcp().has_tcp_rst_rules {
+            self.reset_queue.allocate(self.config.session_capacity);
+        }
         if self.router().paths().uplinks != policy.uplinks() {
             self.routing.egress_generation = self.routing.egress_generation.wrapping_add(1);
             self.routing.change.record(true);
@@ -263,6 +269,11 @@ impl ShardState {
     /// Returns true if first packets are held until peers acknowledge their sessions.
     pub fn has_packets_awaiting_acks(&self) -> bool {
         self.queued_packet_waits.awaits_acks
+    }
+
+    /// Returns true if TCP resets wait for the next calls of the sweep.
+    pub fn has_queued_resets(&self) -> bool {
+        !self.reset_queue.is_empty()
     }
 
     /// Returns true if packets are parked until their sessions arrive from peers.

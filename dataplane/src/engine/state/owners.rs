@@ -4,7 +4,7 @@
 //! `state.admission().admit_session(flow, None)`. An owner can borrow those that are declared above it, and never
 //! `ShardState` itself. Each comment names the modules that have the owner's methods.
 
-use crate::engine::ageing::{SweepCursor, UnansweredFlows};
+use crate::engine::ageing::{ResetQueue, SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
 use crate::engine::limits::{AdmissionState, Limits};
 use crate::engine::nat::NatState;
@@ -79,7 +79,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, LimitCheck<'_>,
+    fn evaluator() on ShardState, Router<'_>, Reporter<'_>, SessionSettings<'_>, Ending<'_>, LimitCheck<'_>,
         ReplicaReader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
@@ -91,7 +91,7 @@ owner! {
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot, config: EngineConfig,
         }
     }
-    fn router() on ShardState, Reporter<'_>, PathFollower<'_>, Offloader<'_>, Inspector<'_>
+    fn router() on ShardState, Reporter<'_>, Ending<'_>, PathFollower<'_>, Offloader<'_>, Inspector<'_>
 }
 
 owner! {
@@ -127,7 +127,8 @@ owner! {
     pub(in crate::engine) struct Ending {
         writes {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
-            unanswered_flows: UnansweredFlows, counters: EngineCounters, events: EventQueue,
+            unanswered_flows: UnansweredFlows, reset_queue: ResetQueue, counters: EngineCounters,
+            events: EventQueue,
         }
         reads {
             routing: Routing, policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
@@ -191,7 +192,7 @@ owner! {
         writes {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
             admission_state: AdmissionState, sweep_cursor: SweepCursor, unanswered_flows: UnansweredFlows,
-            counters: EngineCounters, events: EventQueue,
+            reset_queue: ResetQueue, counters: EngineCounters, events: EventQueue,
         }
         reads {
             routing: Routing, policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
@@ -238,7 +239,7 @@ owner! {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
             routing: Routing, admission_state: AdmissionState, sweep_cursor: SweepCursor,
             unanswered_flows: UnansweredFlows, counters: EngineCounters, events: EventQueue,
-            replication_progress: ReplicationProgress,
+            reset_queue: ResetQueue, replication_progress: ReplicationProgress,
         }
         reads {
             queued_packet_waits: QueuedPacketWaitFlags, policy: Option<Arc<Policy>>, activation: Activation,

@@ -68,7 +68,7 @@ impl Ownership<'_> {
         !self.replication.is_idle_query_pending(slot) && !self.involves_lost_peer(view, slot)
     }
 
-    fn involves_lost_peer(&self, view: &ClusterLivenessView, slot: SlotId) -> bool {
+    pub(super) fn involves_lost_peer(&self, view: &ClusterLivenessView, slot: SlotId) -> bool {
         let id: SessionId = self.sessions.cold_lines(slot).id();
         let origin = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
         let is_origin_alive = self.is_created_here(id) || view.is_alive(origin);

@@ -143,7 +143,7 @@ impl PathFollower<'_> {
             cold.rule = record.origin.rule;
             cold.application = record.origin.application;
             cold.policy_revision = record.origin.policy_revision;
-            self.settings().apply_policy_to_replica(slot, false);
+            self.settings().apply_policy_to_replica(slot);
         }
         true
     }

@@ -1,12 +1,15 @@
 //! Routes the packets of live sessions, and checks where they arrive.
 
 use crate::addr::{Addr, proto};
+use crate::engine::ageing::RoutedReset;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::{PathRule, PathSelector, Permission, SessionRoute};
 use crate::engine::state::owners::Router;
 use crate::names::ZoneId;
+use crate::packet::build::TcpReset;
 use crate::route::{Egress, EgressId, PortId, RouteResolution, TUNNEL_PORT};
 use crate::session::Direction;
+use crate::session::tcp::rst_seq_and_ack;
 use crate::session::uplink::SessionPath;
 use crate::table::SlotId;
 use tidegate_rules::Policy;
@@ -53,6 +56,24 @@ impl<'a> Router<'a> {
     /// Routes one direction of a session as if a packet arrived where the previous one did.
     pub(in crate::engine) fn current_route(&self, slot: SlotId, direction: Direction) -> SessionRoute {
         self.session_route(slot, direction, self.sessions.ingress_ports(slot)[direction])
+    }
+
+    /// Returns the resets for the client and the server of a connection that is not in the fast path. Each is routed
+    /// and translated like a packet from the opposite endpoint.
+    pub(in crate::engine) fn resets(&self, slot: SlotId) -> [RoutedReset; 2] {
+        Direction::BOTH.map(|endpoint| {
+            let route: SessionRoute = self.current_route(slot, endpoint.opposite());
+            let (seq, ack) = rst_seq_and_ack(&self.sessions.cold_lines(slot).tracking_by_direction, endpoint);
+            RoutedReset {
+                segment: TcpReset {
+                    tuple: self.nat.sent_tuple(self.sessions, slot, endpoint.opposite()),
+                    seq,
+                    ack,
+                },
+                route: route.resolution,
+                zone: route.new_zone.unwrap_or(self.sessions.hot(slot).ingress_zones[endpoint]),
+            }
+        })
     }
 
     /// Checks where a packet of a session has arrived. `addressed` is its destination before any translation.

@@ -4,11 +4,14 @@ use crate::addr::{Addr, proto};
 use crate::engine::hot_flag;
 use crate::engine::nat::NatState;
 use crate::engine::sessions::Sessions;
+use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::owners::SessionSettings;
+use crate::engine::state::ownership::is_open_connection;
 use crate::names::TimeoutClassId;
 use crate::session::tcp::TcpTimeoutKind;
 use crate::session::{State, tcp};
 use crate::table::{PolicyActivationStamp, SlotId};
+use crate::time::Now;
 use tidegate_rules::{Action, LimitIndex, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, PolicyDecision, TimeWait};
 
 /// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
@@ -18,9 +21,12 @@ pub(in crate::engine) const NO_TIMEOUT_CLASS: TimeoutClassId = TimeoutClassId(u1
 impl SessionSettings<'_> {
     /// Selects the session's timeout class from its state, its service and the policy (J2, J4, J6).
     pub(in crate::engine) fn update_timeout_class(&mut self, slot: SlotId) {
+        let state = State::from_u8(self.sessions.hot(slot).connection_state);
+        if state == State::Reset {
+            self.revoke_never_timeout(slot);
+        }
         let service = self.sessions.cold_lines(slot).service_timeout_class;
         let hot = self.sessions.hot(slot);
-        let state = State::from_u8(hot.connection_state);
         let class = match self.policy {
             Some(p) if hot.protocol == proto::TCP => {
                 let flags =
@@ -34,6 +40,17 @@ impl SessionSettings<'_> {
         };
         let class = self.policy.as_ref().map_or(class, |p| p.class_with_ageout_cutoff(class, service));
         self.sessions.hot_mut(slot).timeout_class = class;
+    }
+
+    /// Replaces `never`, or its fallback, with the default timeout of TCP (F6).
+    fn revoke_never_timeout(&mut self, slot: SlotId) {
+        let service: TimeoutClassId = self.sessions.cold_lines(slot).service_timeout_class;
+        if let Some(policy) = self.policy
+            && (self.sessions.expiry_times().configured_timeout_ms(service) == u32::MAX
+                || policy.is_never_timeout_fallback(service))
+        {
+            self.set_service_timeout_class(slot, policy.protocol_timeout_class(proto::TCP));
+        }
     }
 
     /// Returns the timeout class that the TCP session would have in `base`, a state derived without regard to
@@ -132,15 +149,59 @@ impl SessionSettings<'_> {
         self.replication.peers_support_format_1() || self.alg.parent_of(slot).is_none()
     }
 
-    /// Sets a replica's timeout and its logging, replication and ALG flags from the active policy. The next
-    /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing. If
-    /// `longer_only` is true, a shorter timeout is deferred until any node sees another packet (F7).
-    /// Returns the named limit to which the replica was assigned.
-    pub(in crate::engine) fn apply_policy_to_replica(
+    /// Gives a session the rule that now permits it, and that rule's timeout unless it must wait for a packet (F7).
+    /// The session keeps its policy revision, which tells peers that it may retain an earlier timeout.
+    pub(in crate::engine) fn apply_policy_without_packet(
         &mut self,
         slot: SlotId,
-        longer_only: bool,
-    ) -> Option<LimitIndex> {
+        decision: &PolicyDecision,
+        now: Now,
+    ) {
+        let (hot, is_shared) = (*self.sessions.hot(slot), self.sessions.is_shared_with_peer(slot));
+        if is_dummy(&hot) {
+            return;
+        }
+        self.record_rule(slot, decision);
+        if is_shared {
+            self.apply_replica_flags(slot, decision);
+        }
+        let old: TimeoutClassId = self.sessions.cold_lines(slot).service_timeout_class;
+        let new: TimeoutClassId = self.evaluator().multicast_timeout_class(
+            &hot,
+            &self.sessions.original_tuple(slot),
+            decision.timeout_class,
+        );
+        let times = self.sessions.expiry_times();
+        let is_shorter: bool = times.configured_timeout_ms(new) < times.configured_timeout_ms(old)
+            || times.effective_timeout_ms(new) < times.effective_timeout_ms(old);
+        let is_open: bool = match hot.protocol {
+            proto::TCP => is_open_connection(State::from_u8(hot.connection_state)),
+            protocol => !is_icmp(protocol),
+        };
+        // A peer may have reported the next packet before the sweep has reached the session.
+        let has_had_packet: bool =
+            u64::from(hot.idle_ms(now.wrapping_ms_u32())) < now.ms_since(self.activation.activated_at);
+        let applies_now: bool = old == NO_TIMEOUT_CLASS
+            || !is_shorter
+                && !self.sessions.is_past_timeout(slot, now)
+                && (has_had_packet || is_open && times.configured_timeout_ms(new) != u32::MAX);
+        // A peer's first report may only echo an old packet, and must not shorten the timeout.
+        self.replication.set_timeout_pending(slot, !applies_now && new != old && (is_shared || !is_shorter));
+        if applies_now && new != old {
+            self.set_service_timeout_class(slot, new);
+            self.update_timeout_class(slot);
+        }
+    }
+
+    fn record_rule(&mut self, slot: SlotId, decision: &PolicyDecision) {
+        let cold = self.sessions.cold_mut(slot);
+        (cold.rule, cold.application) = (decision.rule.unwrap_or_default(), decision.application);
+    }
+
+    /// Sets a replica's rule, its timeout and its logging, replication and ALG flags from the active policy. The next
+    /// local packet is always re-evaluated, so a denied replica is kept but forwards nothing.
+    /// Returns the named limit to which the replica was assigned.
+    pub(in crate::engine) fn apply_policy_to_replica(&mut self, slot: SlotId) -> Option<LimitIndex> {
         let Some(policy) = self.policy.clone() else {
             let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
             self.sessions.cold_mut(slot).service_timeout_class = NO_TIMEOUT_CLASS;
@@ -167,6 +228,9 @@ impl SessionSettings<'_> {
             ),
             ..decision
         };
+        if decision.action == Action::Permit && cold.policy_revision < policy.revision() {
+            self.record_rule(slot, &decision);
+        }
         // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
         // has become the owner.
         let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
@@ -174,6 +238,15 @@ impl SessionSettings<'_> {
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;
+        self.apply_replica_flags(slot, &decision);
+        self.replication.set_timeout_pending(slot, false);
+        self.set_service_timeout_class(slot, decision.timeout_class);
+        self.update_timeout_class(slot);
+        self.assign_limit(slot, decision.limit);
+        decision.limit
+    }
+
+    fn apply_replica_flags(&mut self, slot: SlotId, decision: &PolicyDecision) {
         self.sessions
             .set_rule_logging_enabled(slot, decision.should_log && decision.action == Action::Permit);
         self.set_replicated(slot, decision.is_replicated || decision.action != Action::Permit);
@@ -185,18 +258,6 @@ impl SessionSettings<'_> {
             slot,
             decision.is_ftp_control,
         );
-        let current_class = self.sessions.cold_lines(slot).service_timeout_class;
-        let is_deferred = longer_only
-            && current_class != NO_TIMEOUT_CLASS
-            && self.sessions.expiry_times().configured_timeout_ms(decision.timeout_class)
-                < self.sessions.expiry_times().configured_timeout_ms(current_class);
-        self.replication.set_shorter_timeout_pending(slot, is_deferred);
-        if !is_deferred {
-            self.set_service_timeout_class(slot, decision.timeout_class);
-            self.update_timeout_class(slot);
-        }
-        self.assign_limit(slot, decision.limit);
-        decision.limit
     }
 }
 

@@ -189,7 +189,7 @@ impl Tracker<'_> {
         {
             self.sessions.restart_idle_timer(slot, now.wrapping_ms_u32());
         }
-        if state_changed {
+        if state_changed || flags != before && (flags[0] | flags[1]) & track_flag::RST != 0 {
             self.settings().update_timeout_class(slot);
         }
         if needs_replication {

@@ -5,6 +5,7 @@ use crate::session::EndReason;
 
 const AGGRESSIVE_AGEING: TablePressure = TablePressure {
     aggressive_ageing: true,
+    has_reached_low_watermark: true,
     is_clustered: false,
     fullest_peer_free_slots: None,
     is_cluster_too_old_for_fair_share: false,

@@ -180,7 +180,7 @@ impl EngineCluster {
             self.replicate();
             let lab = self.node(owner);
             queries.iter().for_each(|(slot, query)| {
-                lab.engine.shard_state.complete_idle_query(*slot, query.id, lab.now)
+                lab.engine.shard_state.complete_idle_query(*slot, query.id, true, lab.now)
             });
         }
         self.replicate();

@@ -1,6 +1,8 @@
 //! Tests for the TCP resets that each endpoint receives when a connection is refused or ended (J1, J7), over
 //! IPv4 and IPv6.
 
+mod ended_sessions;
+
 use super::park::drain_outbox;
 use super::replica::EngineCluster;
 use super::*;

@@ -42,6 +42,17 @@ impl TcpReset {
         EmptySegment { tuple: self.tuple, seq: self.seq.unwrap_or(0), ack: self.ack.unwrap_or(0), flags }
             .write(out, src_mac, dst_mac)
     }
+
+    /// Like `write`, for a keepalive in place of the reset (RFC 9293 section 3.8.4).
+    pub fn write_keepalive(&self, out: &mut [u8], src_mac: Mac, dst_mac: Mac) -> Option<usize> {
+        EmptySegment {
+            tuple: self.tuple,
+            seq: self.seq?.wrapping_sub(1),
+            ack: self.ack?,
+            flags: tcp_flags::ACK,
+        }
+        .write(out, src_mac, dst_mac)
+    }
 }
 
 /// Writes the [reset](TcpReset::in_response_to) that responds to segment `packet`, if there is one.

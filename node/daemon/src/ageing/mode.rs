@@ -85,8 +85,13 @@ fn reevaluate_ageing_mode(
         is_up_to_date,
         committed_mode: committed.as_ref().map(|(committed, _)| *committed),
     };
-    let decision = controller.evaluate(&inputs, &active_watermarks(core), core.clock.now());
-    core.update_delivery.set_table_pressure(table_pressure(ageing, decision.aggressive));
+    let watermarks: AgeingWatermarks = active_watermarks(core);
+    let decision = controller.evaluate(&inputs, &watermarks, core.clock.now());
+    core.update_delivery.set_table_pressure(table_pressure(
+        ageing,
+        decision.aggressive,
+        watermarks.is_low_reached(&tables),
+    ));
     record_ageing_decision(ageing, &decision, committed);
     let can_propose = proposal_task.as_ref().is_none_or(JoinHandle::is_finished);
     if let Some(change) = decision.switch_to_propose.filter(|_| can_propose) {

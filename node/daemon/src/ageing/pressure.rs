@@ -13,7 +13,11 @@ use tidegate_sync::cluster::{ClusterState, Role};
 use tidegate_sync::format::Format;
 use tidegate_sync::groups::penalty;
 
-pub(super) fn table_pressure(ageing: &AgeingManager, aggressive_ageing: bool) -> TablePressure {
+pub(super) fn table_pressure(
+    ageing: &AgeingManager,
+    aggressive_ageing: bool,
+    has_reached_low_watermark: bool,
+) -> TablePressure {
     let core: &NodeCore = &ageing.core;
     let cluster_state: Option<Arc<ClusterState>> =
         core.membership.cluster().map(|cluster| cluster.subscribe_state().borrow().clone());
@@ -28,6 +32,7 @@ pub(super) fn table_pressure(ageing: &AgeingManager, aggressive_ageing: bool) ->
     peer_tables.retain(|table| !is_peer_drained(table.node, &election, &readiness));
     TablePressure {
         aggressive_ageing,
+        has_reached_low_watermark,
         is_clustered,
         fullest_peer_free_slots: fullest_peer_free_slots(
             &peer_tables,

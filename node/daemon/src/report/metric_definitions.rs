@@ -90,7 +90,7 @@ metrics_by_topic! {
         sessions_reaped_total(worker, cause);
         /// Current number of sessions that have no timeout.
         sessions_never(worker);
-        /// Finished sessions that ended early to make room for a new flow.
+        /// Finished sessions that ended early to make room for new flows.
         sessions_displaced_total(worker);
         /// Sessions that were configured never to expire, but got a timeout of 32 days (2,764,800 s) instead.
         /// This happens when too many sessions already have no timeout.
@@ -125,6 +125,9 @@ metrics_by_topic! {
         /// TCP resets that this node sent because of a `reject` rule, or because a connection had lost its
         /// session and its rule has `tcp_rst = true`.
         tcp_resets_sent_total(worker);
+        /// TCP resets for ended sessions of a rule with `tcp_rst = true` that this node could not send, because
+        /// their queue was full or the host was unreachable.
+        tcp_resets_dropped_total(worker);
         /// ICMP errors sent by this node.
         icmp_errors_sent_total(worker);
         /// ICMP errors and TCP resets suppressed by the rate limit.

@@ -394,6 +394,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             ("icmp_errors_sent_total", counters.icmp_errors_sent),
             ("icmp_errors_limited_total", counters.error_replies_rate_limited),
             ("tcp_resets_sent_total", counters.resets_sent),
+            ("tcp_resets_dropped_total", counters.resets_dropped),
             ("virtual_answers_total", counters.virtual_address_replies),
             ("virtual_announcements_total", counters.virtual_address_announcements),
             ("fragmented_packets_total", counters.packets_fragmented),

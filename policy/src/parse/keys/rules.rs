@@ -147,9 +147,9 @@ crate::table_keys! {
         /// of each permitted session. If the rule denies or rejects a flow, the node logs the flow's first
         /// packet.
         "log": Boolean, Literal("false");
-        /// If `true`, the node resets this rule's TCP connections that have lost their session, for example
-        /// through an idle timeout. The node sends a RST to both endpoints when `syn_check` drops the
-        /// connection's next packet.
+        /// If `true`, both endpoints of this rule's TCP connections get a RST when the session times out or is
+        /// cleared, and when `syn_check` drops a later packet. See
+        /// [Idle connections](../operating/idle-connections.md#reset-both-ends).
         "tcp_rst": Boolean, Literal("false");
         /// If `false`, any TCP segment may start a session of this rule, and sequence numbers are not
         /// checked. Use it where one direction bypasses the firewall. A denied or cleared connection that this

@@ -25,6 +25,8 @@ struct IdleQueryRound {
     unqueried_peers: Vec<PeerIndex>,
     /// A live peer has no link and cannot answer, so the round runs until its deadline.
     has_live_peer_without_link: bool,
+    /// A member was unreachable when the round began, so the round does not wait for its answer.
+    has_absent_peer: bool,
 }
 
 /// The outstanding rounds of idle queries.
@@ -67,10 +69,9 @@ impl ShardReplicator {
             if !is_answered && now < round.deadline {
                 return true;
             }
-            round
-                .slots_and_queries
-                .iter()
-                .for_each(|(slot, query)| state.complete_idle_query(*slot, query.id, now));
+            round.slots_and_queries.iter().for_each(|(slot, query)| {
+                state.complete_idle_query(*slot, query.id, is_answered && !round.has_absent_peer, now)
+            });
             false
         });
         if self.idle_queries.rounds.len() >= MAX_OUTSTANDING_QUERY_ROUNDS {
@@ -98,6 +99,7 @@ impl ShardReplicator {
             outstanding_answer_count_by_peer,
             unqueried_peers,
             has_live_peer_without_link,
+            has_absent_peer: state.cluster_view().is_some_and(|view| view.has_unreachable_members),
         });
         self.send_pending_queries(now);
     }

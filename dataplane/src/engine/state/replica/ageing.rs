@@ -1,9 +1,9 @@
 //! Ageing of replicated sessions (`docs/internals/replication.md#who-decides`).
 //!
-//! Only the owner ages a session out. If no peer has reported the session, the owner ends it exactly at its
-//! timeout. Otherwise the owner first asks its peers whether they have seen a later packet (an idle query). A
-//! node that stores a replica waits for the timeout plus a grace period (the staleness bound), and then
-//! discards the replica, normally without a tombstone.
+//! Only the owner ages a session out. If no peer has reported the session and it needs no resets, the owner ends it
+//! exactly at its timeout. Otherwise the owner first asks its peers whether they have seen a later packet (an
+//! idle query). A node that stores a replica waits for the timeout plus a grace period (the staleness bound), and
+//! then discards the replica, normally without a tombstone.
 
 use crate::engine::ShardState;
 use crate::engine::limits::Limits;
@@ -101,10 +101,12 @@ impl ShardState {
         self.sessions.expiry_mut().note_expired_session(hot.timeout_class, idle_ms);
         if !self.sessions.is_shared_with_peer(slot) {
             // The expired session no longer matches packets, so freeing its slot can wait for the next pass.
-            if self.sweep_cursor.take_deletion_token() {
-                self.ending().end_session(slot, EndReason::Aged);
+            if !self.sweep_cursor.take_deletion_token() {
+                return;
             }
-            return;
+            if !self.evaluator().needs_resets(slot) {
+                return self.ending().end_session(slot, EndReason::Aged);
+            }
         }
         let is_query_pending = self.replication.is_idle_query_pending(slot);
         if is_query_pending && idle_ms > shared_expiry_ms {
@@ -149,7 +151,7 @@ impl ShardState {
 
     /// Completes an idle query after all peers have answered or the wait has timed out. Ends the session if
     /// it is still expired and this node still owns it.
-    pub fn complete_idle_query(&mut self, slot: SlotId, id: SessionId, now: Now) {
+    pub fn complete_idle_query(&mut self, slot: SlotId, id: SessionId, is_answered_by_all: bool, now: Now) {
         self.clock = now;
         let is_in_use = self.sessions.hot_lines().get(slot.0 as usize).is_some_and(|hot| hot.in_use());
         if !is_in_use || self.sessions.cold_lines(slot).id() != id {
@@ -160,7 +162,7 @@ impl ShardState {
         let hot = self.sessions.hot(slot);
         let [local_expiry_ms, _] = self.sessions.expiry_times().local_and_shared_expiry_ms(hot.timeout_class);
         if hot.idle_ms(now.wrapping_ms_u32()) > local_expiry_ms && self.ownership().is_local_owner(slot) {
-            self.ending().end_session(slot, EndReason::Aged);
+            self.ending().age_out(slot, is_answered_by_all);
         }
     }
 }

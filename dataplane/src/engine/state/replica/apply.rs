@@ -196,7 +196,7 @@ impl ReplicaApplier<'_> {
         self.sessions.is_local_only(slot)
     }
 
-    /// Advances the session's last-seen time to the time that a peer reports, and applies a shorter timeout
+    /// Advances the session's last-seen time to the time that a peer reports, and applies a timeout
     /// that was deferred until the next packet (F7). Returns false, and changes nothing, unless the reported
     /// packet is more recent.
     fn advance_last_seen(&mut self, slot: SlotId, peer: PeerIndex, idle_ms: u32, now: Now) -> bool {
@@ -208,8 +208,8 @@ impl ReplicaApplier<'_> {
         self.sessions.restart_idle_timer(slot, reported_ms);
 
         self.replication.note_reported_packet(self.sessions, slot, peer, seen_ms, reported_ms);
-        if self.replication.is_shorter_timeout_pending(slot) {
-            self.settings().apply_policy_to_replica(slot, false);
+        if self.replication.is_timeout_pending(slot) {
+            self.settings().apply_policy_to_replica(slot);
         }
         true
     }
@@ -300,7 +300,7 @@ impl ReplicaApplier<'_> {
         let last_seen_ms: u32 = self.init_slot_from_record(slot, record, received.is_key_forward);
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
         self.replication.record_peer_report(self.sessions, slot, received, self.clock);
-        let limit: Option<LimitIndex> = self.settings().apply_policy_to_replica(slot, false);
+        let limit: Option<LimitIndex> = self.settings().apply_policy_to_replica(slot);
         if self.recheck_replication_exclusion(slot, record) {
             self.ending().remove_local(slot);
             return ApplyOutcome::Refused(PeerRecordRefusal::ExcludedByPolicy);

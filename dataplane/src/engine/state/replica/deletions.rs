@@ -157,6 +157,10 @@ impl ReplicaApplier<'_> {
         {
             return ApplyOutcome::Refused(PeerRecordRefusal::NotOwner);
         }
+        // A node that was isolated has sent no resets.
+        if deletion.claim == Some(DeletionClaim::UnconfirmedExpiry) {
+            self.ending().queue_resets(slot, EndReason::Aged, false);
+        }
         self.accept_deletion(peer, slot, deletion)
     }
 

@@ -84,7 +84,7 @@ impl ShardState {
             (record.forwarded_packets, record.forwarded_bytes);
         cold.tcp_last_seen_locally_ms =
             record.directions_seen_by_sender.map(|was_seen| if was_seen { last_seen_ms.max(1) } else { 0 });
-        self.settings().apply_policy_to_replica(slot, false);
+        self.settings().apply_policy_to_replica(slot);
         let decision =
             self.policy.as_ref().map(|policy| self.evaluator().policy_input(slot).evaluate(policy));
         // Only its owner lists, clears and revokes a session, so the owner must be able to have it.

@@ -43,7 +43,7 @@ impl ShardState {
         if !self.replication.is_enabled() {
             return;
         }
-        self.replication.set_shorter_timeout_pending(slot, true);
+        self.replication.set_timeout_pending(slot, true);
         self.sessions.cold_mut(slot).service_timeout_class =
             self.sessions.expiry_mut().intern_retained_timeout(retained.timeout_ms);
         self.settings().update_timeout_class(slot);

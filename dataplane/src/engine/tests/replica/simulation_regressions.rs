@@ -231,7 +231,7 @@ fn complete_queries_unanswered(c: &mut EngineCluster) {
     lab.engine.shard_state.take_idle_queries(usize::MAX, &mut queries);
     queries
         .iter()
-        .for_each(|(slot, query)| lab.engine.shard_state.complete_idle_query(*slot, query.id, lab.now));
+        .for_each(|(slot, query)| lab.engine.shard_state.complete_idle_query(*slot, query.id, true, lab.now));
 }
 
 #[test]

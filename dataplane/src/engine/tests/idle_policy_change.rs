@@ -1,0 +1,45 @@
+//! Tests what a policy change does to sessions that see no packet (F7).
+
+use super::replica::EngineCluster;
+use super::*;
+
+fn policy(rule: &str, ttl: &str) -> String {
+    POLICY.replace("name = \"out\"", &format!("name = \"{rule}\"\nsession_ttl = {ttl}"))
+}
+
+fn timeouts_s(lab: &EngineLab) -> Vec<Option<u64>> {
+    lab.sessions().iter().map(|it| it.idle_timeout.unwrap().timeout_ms.map(|ms| ms / 1_000)).collect()
+}
+
+#[test]
+fn idle_sessions_take_rule_and_longer_timeout() {
+    for (ttl, expected_s) in [("900", 900), ("30", 300), ("\"never\"", 300)] {
+        let mut c = EngineCluster::with_policy(2, &policy("old", "300"));
+        c.node(1).connect(4000, 80);
+        c.node(1).verdict(OUT, udp(true, 4000, 7777, 1));
+        c.node(1).connect(4001, 80);
+        c.node(1).verdict(OUT, tcp(true, 4001, 80, RST, 1001, 0, 0));
+        c.wait_ms(100);
+        c.nodes.iter_mut().for_each(|lab| lab.set_policy(&policy("new", ttl)));
+        c.wait_ms(1_100);
+        for lab in &c.nodes {
+            assert_eq!(timeouts_s(lab), [expected_s, expected_s, 300].map(Some), "{ttl}");
+            let rule = lab.engine.shard_state.policy().unwrap().rules().last().unwrap().id;
+            assert!(lab.sessions().iter().all(|it| it.rule == rule));
+        }
+    }
+}
+
+#[test]
+fn packet_on_any_node_applies_never_on_all() {
+    for (node, delay_ms) in [(1, 20), (2, 20), (1, 2_000), (2, 2_000)] {
+        let mut c = EngineCluster::with_policy(2, &policy("old", "300"));
+        c.node(1).connect(4000, 80);
+        c.wait_ms(100);
+        c.nodes.iter_mut().for_each(|lab| lab.set_policy(&policy("old", "\"never\"")));
+        c.wait_ms(delay_ms);
+        c.node(node).verdict(OUT, tcp(true, 4000, 80, ACK, 1001, 5001, 5));
+        c.wait_ms(7_000);
+        assert!(c.nodes.iter().all(|lab| timeouts_s(lab) == [None]), "node {node} after {delay_ms} ms");
+    }
+}
