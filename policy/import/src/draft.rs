@@ -71,6 +71,16 @@ pub(crate) struct DraftAging {
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct DraftProtocolTimeouts {
+    #[serde(rename = "udp", skip_serializing_if = "Option::is_none")]
+    pub(crate) udp_s: Option<u32>,
+    #[serde(rename = "sctp", skip_serializing_if = "Option::is_none")]
+    pub(crate) sctp_s: Option<u32>,
+    #[serde(rename = "other", skip_serializing_if = "Option::is_none")]
+    pub(crate) other_s: Option<u32>,
+}
+
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftSessionTtl {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) default: Option<DraftTimeout>,
@@ -89,6 +99,13 @@ pub(crate) struct DraftPortTtl {
     pub(crate) end_port: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) timeout: Option<DraftTimeout>,
+}
+
+impl DraftPortTtl {
+    pub(crate) fn new(id: u32, protocol: u8, (first, last): (u16, u16), timeout: DraftTimeout) -> Self {
+        let (start_port, end_port) = (Some(first.into()), Some(last.into()));
+        DraftPortTtl { id, protocol: Some(protocol.into()), start_port, end_port, timeout: Some(timeout) }
+    }
 }
 
 /// A `[[zone]]` table, whose services may be restricted to certain source addresses.
@@ -221,6 +238,8 @@ pub(crate) struct DraftRule {
     pub(crate) action: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftTimeout>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) tcp_rst: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) limit: Option<String>,
     #[serde(rename = "translated", skip_serializing_if = "std::ops::Not::not")]
@@ -329,6 +348,8 @@ pub(crate) struct DraftPolicy {
     pub(crate) log: Option<DraftLog>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) aging: Option<DraftAging>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) timeouts: Option<DraftProtocolTimeouts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftSessionTtl>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -68,11 +68,11 @@ pub(super) static POLICY_SCHEMA: KeySchema = KeySchema::new(
      learning-mode=disable http-policy-redirect=disable ssh-policy-redirect=disable app-monitor=disable \
      diffservcode-forward diffservcode-rev \
      anti-replay=enable tcp-session-without-syn=disable tcp-mss-sender=0 tcp-mss-receiver=0 \
-     timeout-send-rst=disable fixedport=disable permit-any-host=disable permit-stun-host=disable \
+     timeout-send-rst fixedport=disable permit-any-host=disable permit-stun-host=disable \
      rtp-nat=disable natip=0.0.0.0 diffserv-forward=disable diffserv-reverse=disable diffserv-copy=disable \
      vlan-cos-fwd=255 vlan-cos-rev=255 wccp=disable wanopt=disable webcache=disable webcache-https=disable \
      dsri ssl-mirror=disable pcp-inbound=disable pcp-outbound=disable",
-    "anti-replay tcp-session-without-syn tcp-mss-sender tcp-mss-receiver timeout-send-rst fixedport \
+    "anti-replay tcp-session-without-syn tcp-mss-sender tcp-mss-receiver fixedport \
      permit-any-host permit-stun-host rtp-nat rtp-addr natip diffserv-* vlan-cos-* wccp wanopt* webcache* \
      ssl-mirror* decrypted-traffic-mirror pcp-* traffic-shaper*",
 )
@@ -121,9 +121,8 @@ pub(super) static ADDRESS_GROUP_SCHEMA: KeySchema =
 pub(super) static SERVICE_SCHEMA: KeySchema = KeySchema::new(
     "protocol protocol-number tcp-portrange udp-portrange sctp-portrange icmptype icmpcode session-ttl \
      proxy explicit-proxy iprange=0.0.0.0 app-service-type=disable helper=auto check-reset-range=default \
-     tcp-halfclose-timer=0 tcp-halfopen-timer=0 tcp-timewait-timer=0 tcp-rst-timer=0 udp-idle-timer=0",
-    "helper check-reset-range tcp-halfclose-timer tcp-halfopen-timer tcp-timewait-timer tcp-rst-timer \
-     udp-idle-timer",
+     tcp-halfclose-timer=0 tcp-halfopen-timer=0 tcp-timewait-timer=0 tcp-rst-timer=0 udp-idle-timer",
+    "helper check-reset-range tcp-halfclose-timer tcp-halfopen-timer tcp-timewait-timer tcp-rst-timer",
 );
 pub(super) static SERVICE_GROUP_SCHEMA: KeySchema = KeySchema::new("member proxy explicit-proxy", "");
 pub(super) static VIP_SCHEMA: KeySchema = KeySchema::new(

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `commands`, `tables` | Parse the commands and build the configuration tables |
 //! | `keys`, `system_keys` | Classify settings by their effect on traffic |
-//! | `session_ttl` | Converts per-port timeouts |
+//! | `session_ttl`, `timers` | Convert per-port timeouts and global timers |
 //! | `zones` | Converts zones and interfaces |
 //! | `admin_access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
@@ -41,6 +41,7 @@ mod source_nat;
 mod system_keys;
 mod tables;
 mod terms;
+mod timers;
 mod trusted_hosts;
 mod vips;
 mod zones;
@@ -116,8 +117,7 @@ pub(crate) fn import(
     let vdom = tables.vdom(&vdom_name);
     let has_rules = vdom.has_rules();
     if !has_rules {
-        let message = "The file has no `config firewall policy`, so only the timeouts in `config system \
-            session-ttl` were imported";
+        let message = "The file has no `config firewall policy`, so only the timeouts were imported";
         report.remarks.push(message.to_owned());
     }
     if !vdom_name.is_empty() && file_info.vdoms.len() > 1 {
@@ -135,11 +135,13 @@ pub(crate) fn import(
     } else {
         not_imported::report_service_timeouts(vdom, report);
     }
-    report_line_import_statuses(&tables, has_rules.then_some(vdom), report);
-    Ok(DraftPolicy { session_ttl, ..draft })
+    draft.session_ttl = session_ttl;
+    let timer_lines: Vec<u32> = timers::write_global_timers(vdom, &mut draft, report);
+    report_line_import_statuses(&tables, has_rules.then_some(vdom), timer_lines, report);
+    Ok(draft)
 }
 
-/// Converts everything in the VDOM except `config system session-ttl`.
+/// Converts everything in the VDOM except `config system session-ttl` and the global timers.
 fn convert_vdom(
     vdom: Vdom<'_>,
     release: Option<[u32; 3]>,
@@ -200,11 +202,13 @@ fn select_vdom(
 fn report_line_import_statuses(
     tables: &ConfigTables,
     imported_vdom: Option<Vdom<'_>>,
+    timer_lines: Vec<u32>,
     report: &mut ImportReport,
 ) {
     let mut reported_lines = BTreeSet::new();
     report.not_imported_lines_with_reasons.retain(|(line, _)| reported_lines.insert(*line));
-    let imported_lines: BTreeSet<u32> = imported_vdom.iter().flat_map(|vdom| vdom.imported_lines()).collect();
+    let imported_lines: BTreeSet<u32> =
+        imported_vdom.iter().flat_map(|vdom| vdom.imported_lines()).chain(timer_lines).collect();
     let reason = if imported_vdom.is_some() { UNUSED_LINE_REASON } else { ONLY_TIMEOUTS_IMPORTED_REASON };
     for line in tables.command_line_numbers.iter().filter(|line| !reported_lines.contains(line)) {
         match imported_lines.contains(line) {

@@ -432,6 +432,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             destination: self.import_output.write_rule_addresses(destination),
             action: policy.action,
             session_ttl: policy.session_ttl,
+            tcp_rst: policy.is_permit() && policy.config_entry.is_enabled("timeout-send-rst"),
             matches_only_translated: criteria.matches_dnat_flows,
             log: policy.config_entry.value("logtraffic") == Some("all"),
             enabled: (!policy.is_enabled).then_some(false),

@@ -1,14 +1,17 @@
 //! Resolves services and service groups to the flows that they certainly match and the flows that they may
 //! match.
 
+use super::super::draft::DraftTimeout;
 use super::super::parse_number;
 use super::output::ImportOutput;
 use super::session_ttl::parse_timeout;
 use super::tables::{ConfigEntry, Vdom};
 use super::terms::{self, ALL_PORTS, ImportedService, ServiceTerm};
+use super::timers::UDP_IDLE_TIMER_RANGE_S;
 use super::{MAX_GROUP_NESTING_DEPTH, MatchBound, UnsupportedConstruct, keys};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use tidegate_rules::ConfiguredIdleTimeout;
 use tidegate_rules::addr::{ICMP_QUERY_TYPES, proto};
 
 const UDP_LITE: u8 = 136;
@@ -233,6 +236,17 @@ impl<'t> ServiceResolver<'t> {
         });
         let mut parser = ServiceTermParser::default();
         parser.parse_entry(entry);
+        let udp_timeout = parse_udp_idle_timer(entry, &parser.exact_terms).unwrap_or_else(|error| {
+            let reason = format!("the service's `udp-idle-timer` is ignored: {error}");
+            self.ignored_settings.push(UnsupportedConstruct::new(entry.line_of("udp-idle-timer"), reason));
+            None
+        });
+        // An application has one timeout, so UDP terms with their own timer need a separate application.
+        let split_by_timeout = |terms: Vec<ServiceTerm>| {
+            let (udp, other) =
+                terms.into_iter().partition(|term| udp_timeout.is_some() && term.protocol == proto::UDP);
+            [to_services(other, timeout), to_services(udp, udp_timeout)].concat()
+        };
         let mut possible = [parser.exact_terms.clone(), parser.upper_bound_terms].concat();
         if entry.value("udplite-portrange").is_some() {
             possible.push(ServiceTerm::from_protocol(UDP_LITE));
@@ -245,11 +259,23 @@ impl<'t> ServiceResolver<'t> {
         let unsupported_constructs =
             [unsupported_settings.unsupported_match_conditions, parser.unsupported_constructs].concat();
         ServiceList {
-            certainly_matched_services: to_services(certain, timeout),
-            possible_matches: to_services(possible, timeout),
+            certainly_matched_services: split_by_timeout(certain),
+            possible_matches: split_by_timeout(possible),
             unsupported_constructs,
         }
     }
+}
+
+fn parse_udp_idle_timer(
+    service: &ConfigEntry,
+    terms: &[ServiceTerm],
+) -> Result<Option<DraftTimeout>, String> {
+    let Some(timer) = service.value("udp-idle-timer").filter(|timer| *timer != "0") else { return Ok(None) };
+    if terms.contains(&ServiceTerm::ALL) {
+        return Err("the service matches all protocols".to_owned());
+    }
+    let seconds: u32 = parse_number(timer, UDP_IDLE_TIMER_RANGE_S)?;
+    Ok(Some(DraftTimeout(ConfiguredIdleTimeout::Seconds(seconds))))
 }
 
 /// Accumulates the terms of one service during parsing.

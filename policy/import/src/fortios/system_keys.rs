@@ -82,8 +82,8 @@ pub(super) static GLOBAL_SETTINGS_SCHEMA: KeySchema = KeySchema::new(
      reset-sessionless-tcp allow-traffic-redirect strict-dirty-session-check block-session-timer \
      multicast-forward mc-ttl-notchange tp-mc-skip-policy=disable asymroute=disable \
      default-service-source-port=1-65535 anti-replay=strict check-protocol-header=loose \
-     check-reset-range=disable tcp-halfclose-timer=120 tcp-halfopen-timer=10 tcp-timewait-timer=1 \
-     tcp-rst-timer=5 udp-idle-timer=180",
+     check-reset-range=disable tcp-halfclose-timer tcp-halfopen-timer tcp-timewait-timer=1 \
+     tcp-rst-timer=5 udp-idle-timer",
     "",
 );
 

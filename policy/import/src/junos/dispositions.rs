@@ -290,7 +290,7 @@ static ZONE_DISPOSITIONS: DispositionTable = &[
     ("host-inbound-traffic", Block(HOST_INBOUND)),
     ("interfaces", Named(&[("host-inbound-traffic", Block(HOST_INBOUND))])),
     ("description application-tracking source-identity-log", NO_EFFECT_ON_PERMITTED_TRAFFIC),
-    ("tcp-rst", Harmless("Tidegate has no per-zone `tcp-rst`; set `tcp_rst` in each [[rule]] instead")),
+    ("tcp-rst", HandledElsewhere),
     ("screen", HandledElsewhere),
     (
         "advance-policy-based-routing-profile",

@@ -7,6 +7,7 @@
 //! | `commands`, `braces` | Parse the `set` and curly-brace formats |
 //! | `groups` | Expands `apply-groups` |
 //! | `settings` | Converts flow, ALG and IPv6 settings |
+//! | `timeouts` | Converts protocol and port timeouts, and `tcp-rst` |
 //! | `dispositions`, `statements` | Classify each statement, and report those that affect traffic but are not imported |
 //! | `filters` | Recognises firewall filters that accept all traffic |
 //! | `discard_filters` | Converts filters that only discard some traffic to deny rules |
@@ -43,6 +44,7 @@ mod statements;
 mod syntax;
 mod system_services;
 mod terms;
+mod timeouts;
 mod tree;
 
 use super::address_lists::shell_word;
@@ -164,12 +166,14 @@ pub(crate) fn import(
     }
     let mut draft = DraftPolicy::default();
     settings::write_settings(&mut tree, root, &mut draft);
+    timeouts::write_timeouts(&tree, root, &mut draft);
     let ftp_alg_disabled = tree.find_active_path(root, &["security", "alg", "ftp", "disable"]).is_some();
     let applications = ApplicationResolver::new(&tree, root, ftp_alg_disabled, &mut draft);
     let address_books = AddressBooks::new(&tree, root, ipv4_only, options.use_address_lists);
     let units = interfaces::LogicalInterfaces::new(&tree, root);
     let mut writer = policies::write_policies(&tree, root, address_books, applications, &mut draft, report)?;
     nat::write_nat(&mut writer, root, &units)?;
+    timeouts::write_tcp_rst(&mut writer, root);
     screens::write_screens(&mut writer, root);
     let rpf_checks: BTreeSet<StatementId> = screens::write_rpf_checks(&mut writer, root, &units);
     let statements::StatementAudit {

@@ -116,7 +116,7 @@ pub(crate) fn import(
     Ok(imported)
 }
 
-/// Adds general remarks about zones, interface wildcards and NAT to the report.
+/// Adds general remarks about zones, interface wildcards, NAT and timeouts to the report.
 fn add_general_remarks(
     draft: &DraftPolicy,
     zones: &ZoneMap,
@@ -165,6 +165,10 @@ fn add_general_remarks(
                 .to_owned(),
         );
     }
+    let message = "Idle TCP connections expire after 30 minutes, compared with five days by default in \
+        conntrack. UDP streams, GRE and ESP also expire sooner. Set `session_ttl` in the rules whose \
+        flows stay idle for longer";
+    report.remarks.push(message.to_owned());
 }
 
 /// Builds the import result. The report identifies rules and chains by their number in `Ruleset::source_locations`

@@ -1,7 +1,6 @@
 //! Tests imports from the operator's point of view: the traffic that the policy permits, and the messages
 //! reported.
 
-#[expect(dead_code, reason = "these tests use only a part of the fixture")]
 #[path = "../../../src/tests/fixture.rs"]
 mod fixture;
 mod fortios;
@@ -23,6 +22,7 @@ mod netfilter_nft;
 mod netfilter_nft_statements;
 mod property;
 mod summary;
+mod timeouts;
 
 use super::{ImportError, ImportOptions, ImportResult, TrafficEffect, Vendor, import};
 use fixture::{Fixture, tuple};

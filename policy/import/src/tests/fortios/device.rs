@@ -4,20 +4,20 @@ use super::*;
 use tidegate_rules::SourceNatAddress;
 use tidegate_rules::addr::Tuple;
 
-pub(super) const UDP: u8 = 17;
+pub(crate) const UDP: u8 = 17;
 pub(super) const CLIENT_IP: &str = "198.51.100.9";
 pub(super) const ADMIN_IP: &str = "198.51.100.7";
 pub(super) const LAN_HOST_IP: &str = "10.0.1.5";
 
 /// Builds a `config` table. Each entry is a name followed by its settings, separated by `; `.
-pub(super) fn config_table(path: &str, entries: &[&str]) -> String {
+pub(crate) fn config_table(path: &str, entries: &[&str]) -> String {
     let entry = |entry: &&str| format!("    edit {}\n    next\n", entry.replace("; ", "\n        set "));
     format!("config {path}\n{}end\n", entries.iter().map(entry).collect::<String>())
 }
 
 /// Builds a policy table. Each entry is `FROM TO SOURCE DESTINATION SERVICE`, followed by further settings.
 /// Lists are comma-separated, and `-` omits a field.
-pub(super) fn policy_table(entries: &[&str]) -> String {
+pub(crate) fn policy_table(entries: &[&str]) -> String {
     let entry = |(policy, id): (&&str, u32)| {
         let (lists, settings) = policy.split_at(policy.find(';').unwrap_or(policy.len()));
         let keys = ["srcintf", "dstintf", "srcaddr", "dstaddr", "service"].iter();

@@ -1,7 +1,7 @@
 //! FortiOS: per-port session timeouts. The submodules test firewall policies.
 
 mod access;
-mod device;
+pub(super) mod device;
 mod files;
 mod host_names;
 mod limits;
