@@ -22,18 +22,18 @@ follow() { # HEADING
     fail "the steps of '$1'"
 }
 runs() { [ "/proc/${daemon[fw1]}/exe" -ef "$1" ]; }
-has_filter() { [ -n "$(on fw1 tc filter show dev eth1 ingress)" ]; }
+has_tc_program() { on fw1 "$here/tc-programs.sh" eth1 >/dev/null; }
 upgrade() { # HEADING
   echo 'hook = "tc"' >>"$dir/fw1/node.toml"
   follow "$1"
   runs "$new"
-  await "the port has a TC filter" has_filter
+  await "the port has a TC program" has_tc_program
 }
 downgrade() { # HEADING
   sed -i /^hook/d "$dir/fw1/node.toml"
   follow "$1"
   runs "$old"
-  not has_filter
+  not has_tc_program
 }
 
 apt --allow-downgrades

@@ -9,7 +9,7 @@ unit=tidegate.service
 
 # Lists the files in the directories where a package could leave something behind.
 files() { find /etc /usr /var /opt /srv /root -path /var/log -prune -o -path /var/lib/dpkg -prune -o -path /var/cache -prune -o -print | sort; }
-has_program() { [[ $(ip -d link show dev "$1"; tc filter show dev "$1" ingress) = *tidegate_* ]]; }
+has_program() { [[ $(ip -d link show dev "$1") = *tidegate_* ]] || /root/tc-programs.sh "$1" >/dev/null; }
 
 # Sends a file through the firewall, and succeeds only if the file arrives intact.
 flow() {

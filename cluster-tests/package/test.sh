@@ -45,7 +45,7 @@ create() { # COMMAND
   rm -rf "$machine"
   cp -a --reflink=auto "$base" "$machine"
   cp "$package" "$machine/root/tidegate.deb"
-  cp "$here"/*.sh "$machine/root/"
+  cp "$here"/*.sh "$here/../namespaces/tc-programs.sh" "$machine/root/"
   : >"$machine/etc/machine-id"
   cat >"$machine/etc/systemd/system/package-test.service" <<END
 [Service]

@@ -99,11 +99,12 @@ check_traffic() {
   expect "status is ok" soon is_healthy
 }
 
+tc_programs() { $node /payload/cluster-tests/namespaces/tc-programs.sh "$1"; }
 # NIC XDP-MODE SOCKET-MODE: succeeds if `port list` shows these modes, and the kernel agrees.
 has_modes() {
   local row attached=tc sockets
   row=$(tidegate port list | grep -w "$1")
-  $node tc filter show dev "$1" ingress | grep -q tidegate || attached=
+  tc_programs "$1" >/dev/null || attached=
   ! ip -n node link show "$1" | grep -qw xdp || attached+=native
   # Debian 12's kernel does not list AF_XDP sockets, and has no zero-copy for these drivers.
   case $($node ss --xdp -e -O | grep " $1:q" | grep -o 'zc:[01]' | sort -u) in
@@ -120,7 +121,7 @@ status_says() { tidegate status | grep -oE "$1"; }
 has_no() { ! "${@:2}" | grep -E "$1"; }
 # Succeeds if nothing attaches a program to $a or $b, or takes their links down, for five seconds.
 is_stable() {
-  state() { for nic in $a $b; do $node cat /sys/class/net/$nic/carrier_changes; ip -n node link show $nic | grep prog/; $node tc filter show dev $nic ingress; done; }
+  state() { for nic in $a $b; do $node cat /sys/class/net/$nic/carrier_changes; ip -n node link show $nic | grep prog/; tc_programs $nic; done; }
   local before
   before=$(state)
   sleep 5

@@ -21,6 +21,7 @@ VM_NICS="igb virtio" run stock jumbo.sh limited
 VM_NICS="igb virtio" run latest jumbo.sh full
 run stock bound-sockets.sh
 run stock fast-path.sh
+run stock tc-mode.sh
 run stock neighbours.sh
 run stock vlans.sh card
 run stock vlans.sh veth

@@ -1,21 +1,27 @@
 //! Tests of TC mode: the choice of the hook, the operator's own tc configuration, and failing closed.
 
+mod attachment;
+mod guests;
+
 use std::time::Duration;
 
 use serde_json::Value;
-use tidegate_lab::lab::{Routing, set_kernel_forwarding};
+use tidegate_lab::lab::Routing;
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
 use tidegate_lab::traffic::{NumberedFlow, TcpEcho, check_echo, connect};
 
 use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_until};
 
-/// A classic BPF filter that accepts every packet, which ends the classification.
-const ACCEPT_ALL: &str = "protocol all bpf bytecode '1,6 0 0 4294967295'";
-
 fn shell(netns: &Netns, command: &str) -> String {
     let output = run_in(Some(netns), "sh", &["-ec", command]).unwrap();
     assert!(output.success, "{command}: {}", output.stderr);
     output.stdout
+}
+
+/// Returns one line for each TC program on the outside interface.
+fn tc_programs(lab: &TestLab) -> String {
+    let script = include_str!("../../namespaces/tc-programs.sh");
+    run_in(Some(&lab.node()), "sh", &["-c", script, "sh", "outside"]).unwrap().stdout
 }
 
 fn tc_lab(test: &str) -> TestLab {
@@ -68,9 +74,8 @@ fn restart_with_hook(lab: &mut TestLab, hook: &str) {
 fn key_forces_either_hook() {
     let mut lab = start_lab("tckey", |spec| (spec.uses_tc, spec.no_fastpath_reason) = (false, None));
     let programs = |lab: &TestLab| {
-        let text =
-            shell(&lab.node(), "ip -d link show outside; tc filter show dev outside ingress; ip -br link");
-        ["tidegate_xdp", "tidegate_cut", "tgcut"].map(|name| text.contains(name))
+        let text = shell(&lab.node(), "ip -d link show outside; ip -br link");
+        [text.contains("tidegate_xdp"), !tc_programs(lab).is_empty(), text.contains("tgcut")]
     };
     restart_with_hook(&mut lab, "tc");
     assert_eq!(programs(&lab), [false, true, true]);
@@ -91,86 +96,6 @@ fn key_forces_either_hook() {
     shell(&lab.client(), "ip link set eth0 mtu 1500");
     start_flow(&lab);
     assert_eq!(programs(&lab), [true, false, false]);
-}
-
-#[lab_test]
-fn deleted_parts_are_restored() {
-    let lab = tc_lab("tcfix");
-    let (flow, index) = (start_flow(&lab), outside_port(&lab)["ifindex"].take());
-    for command in ["tc qdisc del dev outside clsact", "tc filter del dev outside ingress"] {
-        shell(&lab.node(), command);
-        assert_flows(&flow);
-    }
-    wait_until("both repairs are counted", || outside_events(&lab, "program_put_back") == 2);
-    for command in [
-        "ip link del tgcut#",
-        "ip link set tgrcv# down",
-        "ip link set tgrcv# xdp off",
-        "tc qdisc del dev tgcut# clsact",
-    ] {
-        shell(&lab.node(), &command.replace('#', &index.to_string()));
-        shell(&lab.client(), &format!("ping -c 1 -i 0.1 -w 20 {}", lab.plan().server.ipv4));
-    }
-}
-
-#[lab_test]
-fn nothing_passes_without_daemon_and_qdisc() {
-    let mut lab = tc_lab("tcwall");
-    let flow = start_flow(&lab);
-    wait_until("the chain is loaded", || shell(&lab.node(), "nft list ruleset").contains("hook forward"));
-    lab.daemon().unwrap().kill().unwrap();
-    shell(&lab.node(), "tc qdisc del dev outside clsact; tc qdisc del dev inside clsact");
-    set_kernel_forwarding(&lab.node(), true).unwrap();
-    let first = flow.next_sequence();
-    wait_until("the sender goes on", || flow.next_sequence() > first + 300);
-    assert_eq!(flow.received_since(first), 0);
-    shell(&lab.node(), "nft flush ruleset");
-    assert_flows(&flow);
-}
-
-#[lab_test]
-fn foreign_filter_at_priority_1_stays_and_takes_no_transit() {
-    let mut lab = tc_lab("tcprio");
-    let flow = start_flow(&lab);
-    let state = |lab: &TestLab| {
-        shell(&lab.node(), "tc qdisc show dev outside; tc filter show dev outside ingress; ip -br link")
-    };
-    let kill_and_release = |lab: &mut TestLab| {
-        lab.daemon().unwrap().kill().unwrap();
-        lab.member(1).json(&["port", "release"]).unwrap()["released"].as_array().unwrap().len()
-    };
-    kill_and_release(&mut lab);
-    for filter in [ACCEPT_ALL, "protocol ip u32 match u32 0 0 flowid 1:1"] {
-        let add =
-            format!("tc qdisc add dev outside ingress; tc filter add dev outside ingress pref 1 {filter}");
-        shell(&lab.node(), &format!("tc qdisc del dev outside parent ffff:fff1; {add}"));
-        let before = state(&lab);
-        lab.restart_daemon(&StopFlag::default()).unwrap();
-        restart_with_hook(&mut lab, "auto");
-        assert!(!outside_port(&lab)["note"].to_string().contains("runs before"));
-        assert_flows(&flow);
-        assert_eq!(kill_and_release(&mut lab), 2);
-        assert_eq!(state(&lab), before);
-    }
-}
-
-#[lab_test]
-fn earlier_filter_is_overtaken_or_raises_the_alarm() {
-    let lab = tc_lab("tcbypass");
-    let flow = start_flow(&lab);
-    let add_filter = || shell(&lab.node(), &format!("tc filter add dev outside ingress pref 1 {ACCEPT_ALL}"));
-    add_filter();
-    wait_until("a note names the filter", || {
-        outside_port(&lab)["note"].to_string().contains("`bpf` filter with priority 1")
-    });
-    assert_flows(&flow);
-    // The node gives up if the other software keeps taking the first place.
-    wait_until("the alarm is raised", || {
-        if !shell(&lab.node(), "tc filter show dev outside ingress | sed -n 2p").contains("bytecode") {
-            add_filter();
-        }
-        lab.status().unwrap()["degraded"].to_string().contains("without passing through the TC program")
-    });
 }
 
 /// The flow is offloaded, so the sockets notice nothing.
@@ -225,6 +150,25 @@ fn internal_pair_sends_nothing_of_its_own() {
         !neighbours.contains(link[0]["address"].as_str().unwrap()),
         "the ARP request has left: {neighbours}"
     );
+}
+
+/// The inside port is native, so its fast path needs GRO on the pair.
+#[lab_test]
+fn pair_settings_are_repaired_in_place() {
+    let mut lab = start_lab("tcoffload", |spec| (spec.uses_tc, spec.no_fastpath_reason) = (false, None));
+    restart_with_hook(&mut lab, "tc");
+    let outer = format!("tgcut{}", outside_port(&lab)["ifindex"]);
+    let settings = || {
+        let features = "^(tx-checksumming|generic-receive-offload|tx-vlan)";
+        shell(
+            &lab.node(),
+            &format!("cd /sys/class/net/{outer}; cat ifindex mtu; ethtool -k {outer} | grep -E '{features}'"),
+        )
+    };
+    let before = settings();
+    shell(&lab.node(), &format!("ethtool -K {outer} gro off txvlan on tx on; ip link set {outer} mtu 1300"));
+    wait_until("the same pair has its settings again", || settings() == before);
+    assert_bulk_tcp_is_offloaded(&lab);
 }
 
 /// A node is in sync well before it has opened its ports in TC mode. Without groups, only its report reveals that.

@@ -30,6 +30,8 @@ struct parsed_packet {
 	__u32 further_segments, further_payload, further_headers;
 	// Nonzero for a GSO packet whose segments the fast path cannot predict.
 	__u32 needs_segmentation;
+	// The egress device's slot in `express_out`.
+	__u32 egress_slot;
 	// The egress interface's VLAN ID, or 0 if the interface is untagged.
 	__be16 egress_vlan;
 };
@@ -212,11 +214,15 @@ static __always_inline int update_l4_checksum(hook_context *ctx, __be16 *checksu
 
 // Returns true if the packet's direction must take a slower way, because some of its packets need that way and the
 // others must not overtake them.
-static __always_inline int takes_detour(struct direction_state *own, const struct port_config *config,
-					const struct parsed_packet *pkt)
+static __always_inline int takes_detour(hook_context *ctx, struct direction_state *own, const struct next_hop *hop,
+					const struct port_config *config, const struct parsed_packet *pkt)
 {
 	if (HOOK_FEEDS_PAIR) {
-		if (pkt->needs_segmentation && !(own->mtu & MTU_VIA_PAIR_FLAG))
+		// No program can learn where the kernel will write a partial checksum. The pair has it written first.
+		int is_untrusted = !(hop->packed & PARTIAL_CHECKSUM_FLAG) && config->has_local_senders &&
+				   kernel_completes_checksum(ctx);
+
+		if ((pkt->needs_segmentation || is_untrusted) && !(own->mtu & MTU_VIA_PAIR_FLAG))
 			own->mtu |= MTU_VIA_PAIR_FLAG;
 		return own->mtu & MTU_VIA_PAIR_FLAG;
 	}
@@ -265,13 +271,13 @@ static __always_inline int forward_offloaded(hook_context *ctx, const struct por
 		return 0;
 	dir = direction;
 	own = dir ? &entry->directions[1] : &entry->directions[0];
-	if (takes_detour(own, config, pkt))
+	hop = dir ? &entry->next_hops[1] : &entry->next_hops[0];
+	if (takes_detour(ctx, own, hop, config, pkt))
 		return 0;
 	number = entry->shard;
 	shard = bpf_map_lookup_elem(&express_shards, &number);
 	if (!shard || entry->generation != shard->generation || shard->lease_ns < bpf_ktime_get_coarse_ns())
 		return 0;
-	hop = dir ? &entry->next_hops[1] : &entry->next_hops[0];
 	out = hop->port;
 	link = bpf_map_lookup_elem(&express_macs, &out);
 	if (entry->ingress_ports[dir] != pkt->ingress_port || !link)
@@ -311,6 +317,8 @@ static __always_inline int forward_offloaded(hook_context *ctx, const struct por
 	slot = out * EGRESS_DEVICES_MAX;
 	if (link_device_count(&egress) > 1)
 		slot += choose_member(pkt, link_device_count(&egress));
+	if (HOOK_FEEDS_PAIR)
+		pkt->egress_slot = opaque(ctx, slot);
 	// The kernel empties the slot of a device that is deleted. The packet is already counted and rewritten.
 	return redirect_to_slot(&express_out, slot);
 }
@@ -479,5 +487,15 @@ static __always_inline int run_fastpath(hook_context *ctx)
 	// These fail only if the kernel lacks memory, or if the driver leaves no headroom, which the redirect needs too.
 	if ((pkt.nat_ports && update_l4_checksum(ctx, checksum, &pkt)) || replace_vlan_tag(ctx, pkt.tag_len, pkt.egress_vlan))
 		return HOOK_DROP;
+#if HOOK_FEEDS_PAIR
+	// A TCP socket has only one receiver, so it may wait for the qdisc.
+	if (pkt.protocol != IPPROTO_TCP && has_sender(ctx)) {
+		__u32 port = pkt.egress_slot / EGRESS_DEVICES_MAX;
+		const __u64 *has_qdisc = bpf_map_lookup_elem(&express_qdiscs, &port);
+
+		if (has_qdisc && *has_qdisc)
+			return redirect_clone_to_slot(ctx, &express_out, pkt.egress_slot);
+	}
+#endif
 	return action;
 }

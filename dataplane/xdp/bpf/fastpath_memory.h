@@ -168,3 +168,11 @@ struct {
 	__uint(key_size, sizeof(__u32));
 	__uint(value_size, sizeof(struct bpf_devmap_val));
 } express_out SEC(".maps");
+
+// Nonzero for each interface whose packets may wait in a qdisc, indexed by port id + 1.
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, FASTPATH_PORTS);
+	__type(key, __u32);
+	__type(value, __u64);
+} express_qdiscs SEC(".maps");

@@ -13,9 +13,15 @@
 #define TIMESTAMP_OPTIONS bpf_htonl(0x0101080a)
 // NOP, NOP and the kind of the SACK option, without its length.
 #define SACK_OPTIONS 0x01010500
+#define FOUR_NOPS 0x01010101
+// The two kinds of the Accurate ECN option differ only in bit 1 (RFC 9768 section 3.2.3).
+#define ACCURATE_ECN_OPTION 172
+#define ACCURATE_ECN_LEN_MAX 11
 #define FLAG_FIN 0x01
 #define FLAG_PSH 0x08
 #define FLAG_ACK 0x10
+#define FLAG_ECE 0x40
+#define FLAG_CWR 0x80
 
 // A compiler barrier that keeps stores in program order. The engines read in the opposite order.
 #define compiler_barrier() asm volatile("" ::: "memory")
@@ -64,11 +70,12 @@ static __always_inline int next_phase(const struct direction_state *own, const s
 	return phase;
 }
 
-// Returns true if the options are timestamps, SACK blocks, both in that order, or absent.
+// Returns true if the options are any of timestamps, Accurate ECN and SACK blocks, in that order.
 static __always_inline int has_ordinary_options(const struct tcphdr *tcp, void *end)
 {
 	__be32 *option = (void *)(tcp + 1);
 	__s32 left = tcp->doff * 4 - sizeof(*tcp);
+	__u32 word, length, padding;
 
 	if (left >= 12 && in_bounds(option, 4, end) && *option == TIMESTAMP_OPTIONS) {
 		option += 3;
@@ -76,7 +83,34 @@ static __always_inline int has_ordinary_options(const struct tcphdr *tcp, void *
 	}
 	if (!left)
 		return 1;
-	return left >= 12 && (left & 7) == 4 && in_bounds(option, 4, end) && *option == bpf_htonl(SACK_OPTIONS + left - 2);
+	if (left < 0 || !in_bounds(option, 4, end))
+		return 0;
+	word = bpf_ntohl(*option);
+	if ((word >> 24 & ~2) == ACCURATE_ECN_OPTION) {
+		length = word >> 16 & 0xff;
+		if (length < 2 || length > ACCURATE_ECN_LEN_MAX || length > left)
+			return 0;
+		// The barrier keeps the mask, which the verifier needs.
+		asm volatile("" : "+r"(length));
+		option = (void *)option + (length & 0x0c);
+		left -= length & 0x0c;
+		if (!left)
+			return 1;
+		if (!in_bounds(option, 4, end))
+			return 0;
+		// The option's last bytes can take the place of the NOPs before SACK blocks, so treat them as NOPs.
+		padding = ~0U >> length % 4 * 8;
+		word = (bpf_ntohl(*option) & padding) | (FOUR_NOPS & ~padding);
+		if (word == FOUR_NOPS || !(word & padding)) {
+			left -= 4;
+			if (!left)
+				return 1;
+			if (!in_bounds(option, 8, end))
+				return 0;
+			word = bpf_ntohl(option[1]);
+		}
+	}
+	return left >= 12 && (left & 7) == 4 && word == SACK_OPTIONS + left - 2;
 }
 
 static __always_inline int is_near(__u32 number, __u32 known, __u32 window)
@@ -107,7 +141,8 @@ static __always_inline enum track_result track_tcp(struct tcphdr *tcp, void *end
 		return SLOW_PATH;
 	flags = ((__u8 *)tcp)[13];
 	header_len = tcp->doff * 4;
-	if ((flags & ~(FLAG_PSH | FLAG_FIN)) != FLAG_ACK || length < header_len || !has_ordinary_options(tcp, end))
+	if ((flags & ~(FLAG_PSH | FLAG_FIN | FLAG_ECE | FLAG_CWR)) != FLAG_ACK || length < header_len ||
+	    !has_ordinary_options(tcp, end))
 		return SLOW_PATH;
 	fin = flags & FLAG_FIN;
 	seq = bpf_ntohl(tcp->seq);

@@ -135,3 +135,20 @@ static __always_inline int redirect_to_slot(void *devices, __u32 slot)
 
 	return device ? bpf_redirect(device->ifindex, 0) : TC_ACT_SHOT;
 }
+
+// Returns true if the packet still counts towards the send buffer of a socket on this machine.
+static __always_inline int has_sender(struct __sk_buff *skb)
+{
+	return fields(skb)->sk != 0;
+}
+
+// A packet that waits in a qdisc would use up its socket's send buffer, so one congested class would block all of
+// that socket's traffic. A clone belongs to no socket.
+static __always_inline int redirect_clone_to_slot(struct __sk_buff *skb, void *devices, __u32 slot)
+{
+	const struct bpf_devmap_val *device = bpf_map_lookup_elem(devices, &slot);
+
+	if (device)
+		bpf_clone_redirect(skb, device->ifindex, 0);
+	return TC_ACT_SHOT;
+}

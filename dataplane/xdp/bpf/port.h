@@ -33,6 +33,7 @@ enum counter {
 	DROP_OTHER_DEVICE,
 	REACHED_STACK,
 	DROP_INACTIVE_MEMBER,
+	DROP_OTHER_HOST,
 	COUNTERS,
 	// Not a counter: the verdict for a frame that goes to the AF_XDP socket.
 	TO_SOCKET,
@@ -139,7 +140,10 @@ struct port_config {
 	__u8 truncates_oversized;
 	// Nonzero if the map `services` has entries.
 	__u8 has_services;
-	__u8 padding[4];
+	// Nonzero on a veth, bridge or macvlan, where the sender chooses the position of a partial checksum.
+	__u8 has_local_senders;
+	__u8 is_bridge;
+	__u8 padding[2];
 	// A bitmap of the VLANs that are exempt from `nat_uses_local_addresses`. VLAN 0 means untagged.
 	__u8 vlans_without_nat[(VLAN_ID_MASK + 1) / 8];
 };

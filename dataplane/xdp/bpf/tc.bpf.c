@@ -8,11 +8,19 @@
 
 // Ethernet, IPv4 and UDP.
 #define SHORTEST_HEADERS_LEN 42
+// The `gso_size` of an SCTP packet, whose segments have different lengths.
+#define GSO_BY_FRAGS 0xffff
 
 // Returns the length of a single frame, or the least length of the first segment of a GSO packet.
 static __always_inline __u32 segment_len(struct __sk_buff *skb)
 {
 	return gso_size(skb) ? gso_size(skb) + SHORTEST_HEADERS_LEN : frame_len(skb);
+}
+
+// A frame for a VLAN with its own MAC address has this type too, but is tagged.
+static __always_inline int is_bridged_to_other_host(struct __sk_buff *skb, const struct port_config *config)
+{
+	return fields(skb)->pkt_type == PACKET_OTHERHOST && config->is_bridge && !fields(skb)->vlan_present;
 }
 
 #ifdef FASTPATH
@@ -50,7 +58,11 @@ static __always_inline int redirect_to_pair(struct __sk_buff *skb, const struct 
 {
 	int action;
 
-	if (segment_len(skb) > config->pair_frame_len) {
+	if (is_bridged_to_other_host(skb, config)) {
+		count(DROP_OTHER_HOST);
+		return TC_ACT_SHOT;
+	}
+	if (segment_len(skb) > config->pair_frame_len && gso_size(skb) != GSO_BY_FRAGS) {
 		count(DROP_TOO_LARGE);
 		return TC_ACT_SHOT;
 	}
@@ -88,17 +100,8 @@ int tidegate_cut(struct __sk_buff *skb)
 SEC("classifier")
 int tidegate_out(struct __sk_buff *skb)
 {
-	__u32 slot = LINK_TO_INTERFACE;
-	const struct bpf_devmap_val *device;
-
-	if (!skb->sk)
-		return redirect_to_slot(&cutter, slot);
-	// A frame that waits in a qdisc would use up its socket's send buffer, so one congested class would block all of
-	// the worker's traffic. A clone belongs to no socket.
-	device = bpf_map_lookup_elem(&cutter, &slot);
-	if (device)
-		bpf_clone_redirect(skb, device->ifindex, 0);
-	return TC_ACT_SHOT;
+	return has_sender(skb) ? redirect_clone_to_slot(skb, &cutter, LINK_TO_INTERFACE) :
+				 redirect_to_slot(&cutter, LINK_TO_INTERFACE);
 }
 
 // Drops what the kernel or a program such as lldpd sends on the inner end. AF_XDP and XDP skip this hook.

@@ -33,6 +33,7 @@ const TC_EGRESS_DEVMAP_KEY: &str = "express_out_tc";
 /// Maximum number of devices that transmit for one interface (`EGRESS_DEVICES_MAX` in the C source).
 const EGRESS_DEVICES_MAX: u32 = 16;
 const MACS_MAP_NAME: &str = "express_macs";
+const QDISCS_MAP_NAME: &str = "express_qdiscs";
 
 /// An error from creating or updating the fast path's maps.
 #[derive(Debug, thiserror::Error)]
@@ -151,19 +152,23 @@ impl FastPathMaps {
         let last_device_index: u16 = device_ifindexes.len() as u16 - 1;
         let [a, b, c, d, e, f] = mac;
         let [high, low]: [u8; 2] = ((last_device_index << 12) | (vlan & 0x0fff)).to_be_bytes();
-        self.set_port_link(port_number, u64::from_ne_bytes([a, b, c, d, e, f, high, low]))
+        // This is `union port_link` in bpf/fastpath_memory.h.
+        self.set_port_word(MACS_MAP_NAME, port, u64::from_ne_bytes([a, b, c, d, e, f, high, low]))
     }
 
     /// Disables fast-path transmission on an interface.
     pub(crate) fn disable_egress(&mut self, port: PortId) -> Result<(), FastPathError> {
-        self.set_port_link(bpf_port_number(port), 0)
+        self.set_port_word(MACS_MAP_NAME, port, 0)
     }
 
-    /// Writes an interface's `union port_link` (bpf/fastpath_memory.h).
-    fn set_port_link(&mut self, port_number: u32, link: u64) -> Result<(), FastPathError> {
-        let macs = self.maps.get_mut(MACS_MAP_NAME).ok_or_else(missing_map_error)?;
-        Array::<_, u64>::try_from(macs)
-            .and_then(|mut macs| macs.set(port_number, link, 0))
+    /// Sets whether packets for an interface may wait in a qdisc.
+    pub(crate) fn set_has_qdisc(&mut self, port: PortId, has_qdisc: bool) -> Result<(), FastPathError> {
+        self.set_port_word(QDISCS_MAP_NAME, port, has_qdisc.into())
+    }
+
+    fn set_port_word(&mut self, map: &str, port: PortId, word: u64) -> Result<(), FastPathError> {
+        Array::<_, u64>::try_from(self.maps.get_mut(map).ok_or_else(missing_map_error)?)
+            .and_then(|mut words| words.set(bpf_port_number(port), word, 0))
             .map_err(|e| to_fastpath_error(&e))
     }
 }

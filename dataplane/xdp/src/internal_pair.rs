@@ -41,15 +41,28 @@ impl InternalPair {
         let [outer, inner]: [String; 2] = names(device.ifindex);
         let mtu: u32 = if has_frags_program { MULTI_BUFFER_MTU } else { SINGLE_BUFFER_MTU };
         netlink::create_veth_pair([&outer, &inner], mtu, queues).map_err(setup_error)?;
-        let find = |name: String| InterfaceInfo::find(&PortSelector::Name(name));
+        let find = |name: String| {
+            InterfaceInfo::find(&PortSelector::Name(name)).map(|end| InterfaceInfo { mtu, ..end })
+        };
         let pair = InternalPair { outer: find(outer)?, inner: find(inner)? };
+        pair.restore_settings().map_err(setup_error)?;
+        Ok(pair)
+    }
+
+    /// Sets the MTUs and offloads that differ from what the pair needs. A new pair would not help against a udev rule.
+    pub(crate) fn restore_settings(&self) -> io::Result<()> {
+        let [outer, inner] = [&self.outer, &self.inner].map(|end| netlink::get_link(end.ifindex));
+        let (outer, inner) = outer?.zip(inner?).ok_or(io::ErrorKind::NotFound)?;
         // With GRO, the outer end accepts the frames that XDP programs redirect to the inner end.
         for (features, is_on) in [(&TRANSMIT_OFFLOADS[..], false), (&["rx-gro"], true)] {
-            if ethtool::set_features(&pair.outer.name, features, is_on) != Some(true) {
-                return Err(setup_error(io::Error::other("the kernel refused an offload setting")));
+            if ethtool::set_features(&outer.name, features, is_on) != Some(true) {
+                return Err(io::Error::other("the kernel refused an offload setting"));
             }
         }
-        Ok(pair)
+        [outer, inner]
+            .iter()
+            .filter(|end| end.mtu != self.outer.mtu)
+            .try_for_each(|end| netlink::set_mtu(end.ifindex, self.outer.mtu))
     }
 }
 

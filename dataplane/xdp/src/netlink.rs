@@ -88,6 +88,7 @@ pub(crate) struct KernelInterface {
     pub(crate) has_carrier: bool,
     pub(crate) carrier_changes: u32,
     pub(crate) tx_dropped: u64,
+    pub(crate) has_qdisc: bool,
     pub(crate) is_ethernet: bool,
     pub(crate) is_loopback: bool,
     pub(crate) kind: Option<String>,
@@ -110,10 +111,23 @@ pub(crate) fn list_links() -> io::Result<Vec<KernelInterface>> {
 
 /// Returns the members of the bond with this ifindex.
 pub(crate) fn list_bond_members(ifindex: u32) -> io::Result<Vec<KernelInterface>> {
+    Ok(list_members(ifindex)?.into_iter().filter(|link| link.bond_member.is_some()).collect())
+}
+
+/// Returns true if the interface has a root qdisc, or is a bridge or bond with such a member.
+pub(crate) fn transmits_through_qdisc(ifindex: u32) -> bool {
+    get_link(ifindex).ok().flatten().is_some_and(|link| {
+        link.has_qdisc
+            || matches!(link.kind.as_deref(), Some("bridge" | "bond"))
+                && list_members(ifindex).is_ok_and(|members| members.iter().any(|it| it.has_qdisc))
+    })
+}
+
+fn list_members(ifindex: u32) -> io::Result<Vec<KernelInterface>> {
     let mut filter: LinkMessage = LinkMessage::default();
     filter.attributes.push(LinkAttribute::Controller(ifindex));
     let mut links: Vec<KernelInterface> = dump_links(filter)?;
-    links.retain(|link| link.master == Some(ifindex) && link.bond_member.is_some());
+    links.retain(|link| link.master == Some(ifindex));
     Ok(links)
 }
 
@@ -207,6 +221,13 @@ pub(crate) fn create_veth_pair(names: [&str; 2], mtu: u32, queues: u32) -> io::R
     Ok(())
 }
 
+pub(crate) fn set_mtu(ifindex: u32, mtu: u32) -> io::Result<()> {
+    let mut message = LinkMessage::default();
+    message.header.index = ifindex;
+    message.attributes.push(LinkAttribute::Mtu(mtu));
+    send_request(Message::SetLink(message), NLM_F_ACK).map(drop)
+}
+
 /// Deletes an interface, which must be one that Tidegate created. It is identified by name, because its
 /// ifindex may have been reused.
 pub(crate) fn delete_link(name: &str) -> io::Result<()> {
@@ -226,6 +247,7 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
         has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
         carrier_changes: 0,
         tx_dropped: 0,
+        has_qdisc: false,
         is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
         is_loopback: message.header.flags.contains(LinkFlags::Loopback),
         kind: None,
@@ -242,6 +264,7 @@ fn parse_link(message: &LinkMessage) -> KernelInterface {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::IfAlias(alias) => link.alias.clone_from(alias),
             LinkAttribute::Address(bytes) => link.mac = bytes.as_slice().try_into().ok(),
+            LinkAttribute::Qdisc(kind) => link.has_qdisc = !matches!(kind.as_str(), "noqueue" | "noop"),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::CarrierChanges(n) => link.carrier_changes = *n,
             LinkAttribute::Stats64(stats) => link.tx_dropped = stats.tx_dropped,

@@ -192,6 +192,8 @@ pub struct ProgramStats {
     pub drop_wrong_ingress_device: u64,
     /// Dropped: transit traffic on an inactive bond member. This is normal, because switches flood frames to it.
     pub drop_inactive_member: u64,
+    /// Dropped: a promiscuous bridge's copy of a frame for another host.
+    pub drop_other_host: u64,
     /// Dropped: a queue of the internal pair was full.
     pub drop_pair_full: u64,
 }
@@ -223,6 +225,7 @@ impl ProgramStats {
             drop_too_large,
             drop_wrong_ingress_device,
             drop_inactive_member,
+            drop_other_host,
             drop_pair_full,
         } = self;
         let pairs = [
@@ -235,6 +238,7 @@ impl ProgramStats {
             (drop_too_large, other.drop_too_large),
             (drop_wrong_ingress_device, other.drop_wrong_ingress_device),
             (drop_inactive_member, other.drop_inactive_member),
+            (drop_other_host, other.drop_other_host),
             (drop_pair_full, other.drop_pair_full),
         ];
         for (counter, other_value) in pairs {

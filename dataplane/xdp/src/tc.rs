@@ -1,7 +1,9 @@
 //! Attaches, lists and removes programs at the TC hooks, and leaves the operator's qdiscs and filters alone.
 //!
-//! A program is a `cls_bpf` filter at priority 1. If a foreign program would still run first, it is attached
-//! through tcx instead (Linux 6.6), without a link. Both kinds outlive the process.
+//! A program is attached through tcx, without a link. Before Linux 6.6, it is a `cls_bpf` filter with the first usable
+//! priority. Both kinds outlive the process.
+
+mod actions;
 
 use crate::netlink::send_request;
 use crate::port::InterfaceInfo;
@@ -12,6 +14,7 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage, TcOption, TcStats};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::sync::LazyLock;
 
 /// Release 0.6.0 used this name too, so each release removes the other's filter when it attaches its own.
 const FILTER_NAME: &[u8] = b"tidegate_cut\0";
@@ -25,6 +28,15 @@ const TCA_BPF_FLAGS: u16 = 8;
 const TCA_BPF_ID: u16 = 11;
 const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
+
+/// Returns false before Linux 6.6, and if a test has set `TIDEGATE_NO_TCX` to imitate such a kernel.
+pub fn kernel_has_tcx() -> bool {
+    static HAS_TCX: LazyLock<bool> = LazyLock::new(|| {
+        std::env::var_os("TIDEGATE_NO_TCX").is_none()
+            && SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok()
+    });
+    *HAS_TCX
+}
 
 /// The ingress or egress hook of an interface.
 #[derive(Clone, Copy)]
@@ -51,22 +63,24 @@ impl<'a> TcHook<'a> {
     /// Attaches a program as early as possible, and only then removes Tidegate's previous one.
     pub(crate) fn attach(self, program: BorrowedFd<'_>) -> io::Result<()> {
         let before: Vec<Entry> = self.entries()?;
-        let is_taken = |handle: &u32| {
-            before.iter().filter_map(Entry::filter).any(|it| u32::from(it.header.handle) == *handle)
-        };
-        let handle: u32 = (FIRST_HANDLE..u32::MAX).find(|it| !is_taken(it)).unwrap_or_default();
-        let add_filter = |priority: u32| self.add_filter(program, priority, handle);
-        let has_foreign_tcx: bool = before.iter().any(|it| it.filter().is_none() && !it.is_own());
-        if has_foreign_tcx || add_filter(1).is_err() {
+        if kernel_has_tcx() {
             match sys::attach_tcx_first(self.device.ifindex, self.is_egress, program) {
-                Ok(()) => {}
-                // The kernel cannot move a program to the front.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    if before.first().is_some_and(Entry::is_own) {
+                        return Ok(());
+                    }
+                    // The kernel cannot move a program to the front.
                     sys::detach_tcx(self.device.ifindex, self.is_egress, program)?;
                     return sys::attach_tcx_first(self.device.ifindex, self.is_egress, program);
                 }
-                Err(_) => add_filter(first_usable_priority(&before))?,
+                result => result?,
             }
+        } else {
+            let is_taken = |handle: &u32| {
+                before.iter().filter_map(Entry::filter).any(|it| u32::from(it.header.handle) == *handle)
+            };
+            let handle: u32 = (FIRST_HANDLE..u32::MAX).find(|it| !is_taken(it)).unwrap_or_default();
+            self.add_filter(program, first_usable_priority(&before), handle)?;
         }
         self.remove_own(&before)
     }
@@ -89,19 +103,19 @@ impl<'a> TcHook<'a> {
 
     /// Describes the foreign program that runs first, if there is one.
     pub(crate) fn earlier_program(self) -> Option<String> {
-        Some(match self.entries().ok()?.first().filter(|it| !it.is_own())? {
-            Entry::Tcx(program) => {
-                format!("the tcx program {:?} (id {})", program.name_as_str().unwrap_or("?"), program.id())
-            }
-            Entry::Filter(filter) => {
-                format!("a `{}` filter with priority {}", kind(filter), filter.header.info >> 16)
-            }
-        })
+        self.entries().ok()?.first().filter(|it| !it.is_own()).map(Entry::describe)
+    }
+
+    /// Describes a filter that redirects IP packets before Tidegate's program runs, if there is one.
+    pub(crate) fn earlier_redirect(self) -> Option<String> {
+        let entries: Vec<Entry> = self.entries().ok()?;
+        let mut earlier = entries.iter().take_while(|it| !it.is_own());
+        earlier.find(|it| it.filter().is_some_and(actions::redirects_ip_packets)).map(Entry::describe)
     }
 
     /// Returns false if a foreign filter would run before a program that is attached now.
     pub(crate) fn can_run_first(self) -> bool {
-        self.tcx_programs().is_some() || self.entries().is_ok_and(|it| first_usable_priority(&it) == 1)
+        kernel_has_tcx() || self.entries().is_ok_and(|it| first_usable_priority(&it) == 1)
     }
 
     /// Returns everything at the hook, in the order in which it runs.
@@ -175,6 +189,17 @@ impl<'a> TcHook<'a> {
 }
 
 impl Entry {
+    fn describe(&self) -> String {
+        match self {
+            Entry::Tcx(program) => {
+                format!("the tcx program {:?} (id {})", program.name_as_str().unwrap_or("?"), program.id())
+            }
+            Entry::Filter(filter) => {
+                format!("a `{}` filter with priority {}", kind(filter), filter.header.info >> 16)
+            }
+        }
+    }
+
     fn is_own(&self) -> bool {
         match self {
             Entry::Tcx(program) => program.name().starts_with(PROGRAM_NAME_PREFIX),

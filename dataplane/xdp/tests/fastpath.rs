@@ -363,6 +363,7 @@ struct TestFlow {
 struct PacketOptions {
     payload_len: usize,
     tcp_flags: Option<u8>,
+    has_ae_flag: bool,
     ttl: Option<u8>,
     partial_checksum: bool,
     checksum_override: Option<u16>,
@@ -398,7 +399,16 @@ impl TestFlow {
             let timestamps: &[u8] =
                 if packet_options.has_timestamps { &[1, 1, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8] } else { &[] };
             let tcp_options = [timestamps, &packet_options.extra_tcp_options].concat();
-            transport.extend([(5 + tcp_options.len() as u8 / 4) << 4, flags, 0xf0, 0, 0, 0, 0, 0]);
+            transport.extend([
+                (5 + tcp_options.len() as u8 / 4) << 4 | u8::from(packet_options.has_ae_flag),
+                flags,
+                0xf0,
+                0,
+                0,
+                0,
+                0,
+                0,
+            ]);
             transport.extend(tcp_options);
             let seq_len =
                 packet_options.payload_len as u32 + u32::from(flags & 2 != 0) + u32::from(flags & 1 != 0);
@@ -474,7 +484,7 @@ fn random_packet_options(random: &mut Random) -> PacketOptions {
         ..PacketOptions::default()
     };
     match random.below(40) {
-        0 => packet_options.tcp_flags = Some(random.next() as u8 & 0x3f),
+        0 => packet_options.tcp_flags = Some(random.next() as u8),
         1 => packet_options.tcp_flags = Some(0x18),
         2 => packet_options.ttl = Some(random.below(3) as u8),
         3 => packet_options.checksum_override = Some(random.next() as u16),

@@ -260,7 +260,13 @@ fn receiving_via_other_device_forces_tc_mode() {
     run_ip(&format!("-n {} link set t0 up", lab.node_netns));
     let ports = lab.start_without_ports(1);
     open_outside_port_on(&lab, &ports, "t0");
-    let is_tc = || run_shell(&lab.node_netns, "tc filter show dev t0 ingress").1.contains("tidegate");
+    let is_tc = || {
+        run_shell(
+            &lab.node_netns,
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../cluster-tests/namespaces/tc-programs.sh t0"),
+        )
+        .0
+    };
     assert!(!is_tc());
     share_program_with(&lab, "t0", "p0");
     let other_device_drops = || port_stats(&ports)[&OUTSIDE_PORT].xdp_program.drop_wrong_ingress_device;

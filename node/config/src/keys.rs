@@ -274,7 +274,8 @@ tidegate_policy::table_keys! {
         /// A container or VM on the same machine sends incomplete checksums if it uses checksum offload. With
         /// `"auto"` or `true`, which are equivalent, the node completes these checksums. With `false`, the
         /// node drops these packets and counts them as `l4_checksum`. In TC mode, the kernel completes the
-        /// checksums that it knows to be incomplete, so those packets always pass.
+        /// checksums that it knows to be incomplete, so those packets always pass. There, `false` protects against
+        /// [untrusted guests](../operating/security.md#untrusted-containers-and-virtual-machines).
         "partial_checksums": AnyOf(&[Keywords(&["auto"]), Boolean]), Literal(r#""auto""#);
         /// Forces [native XDP or TC mode](../operating/interfaces.md#native-xdp-and-tc-mode). With `"xdp"`, the port
         /// stays closed while native XDP is refused or unsafe.

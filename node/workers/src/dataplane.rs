@@ -471,6 +471,7 @@ fn port_counters(stats: &PortStats) -> PortCounters {
             ("drop_too_large", program.drop_too_large),
             ("drop_other_device", program.drop_wrong_ingress_device),
             ("drop_inactive_member", program.drop_inactive_member),
+            ("drop_other_host", program.drop_other_host),
             ("program_put_back", stats.program_reattaches),
             ("express_lost", stats.fastpath_tx_drops),
         ]),

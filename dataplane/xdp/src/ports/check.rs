@@ -131,8 +131,11 @@ impl<P: PacketPipeline> PortManager<P> {
                 table.devices_by_ifindex.get(&ifindex).and_then(describe_forwarding_failure);
             result.is_not_forwarding = result.traffic_loss_reason.is_some();
         }
-        result.traffic_loss_reason =
-            result.traffic_loss_reason.or_else(|| self.diagnose_traffic_loss(table, ifindex, current));
+        let redirection: Option<String> =
+            table.devices_by_ifindex.get(&ifindex).and_then(describe_redirection);
+        result.traffic_loss_reason = redirection
+            .or(result.traffic_loss_reason)
+            .or_else(|| self.diagnose_traffic_loss(table, ifindex, current));
         Ok(result)
     }
 
@@ -279,7 +282,7 @@ impl<P: PacketPipeline> PortManager<P> {
             return Some(ReopenRequest { cause, tc_mode_reason: tc_reason.cloned() });
         }
         if let Some(pair) = &device.pair {
-            if device.program.check_pair(pair) {
+            if device.program.check_pair(pair) && pair.restore_settings().is_ok() {
                 return reason_to_retry_native(table, current);
             }
             let cause: String =
@@ -328,6 +331,17 @@ fn reduced_forwarding_mtu(table: &PortTable, port: PortId, current: &InterfaceIn
     // A VLAN interface may have a smaller MTU than its parent.
     let ifindex: u32 = table.open_ports.get(&port)?.interface_info.ifindex;
     (InterfaceInfo::from_ifindex(ifindex).map_or(current.mtu, |own| own.mtu) > limit).then_some(limit)
+}
+
+/// Returns the message for an interface in TC mode whose packets an earlier filter takes away.
+fn describe_redirection(device: &XdpInterface) -> Option<String> {
+    device.pair.as_ref()?;
+    Some(format!(
+        "{} on {} redirects packets before Tidegate sees them. Remove the filter. To shape downloads, \
+         use a qdisc on the interface through which they leave",
+        tc::TcHook::ingress(&device.info).earlier_redirect()?,
+        device.info.name
+    ))
 }
 
 /// Returns the message for an interface that does not forward, or `None` if it shows no symptom.

@@ -6,6 +6,7 @@
 use super::{PortManager, PortTable};
 use crate::error::PortError;
 use crate::fastpath::{FastPathError, FastPathMaps};
+use crate::netlink;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::program::fastpath::{self, FastPathSupport};
@@ -208,6 +209,9 @@ impl<P: PacketPipeline> PortManager<P> {
         let pair_ifindex: Option<u32> =
             table.device(port).and_then(|it| it.pair.as_ref()).map(|it| it.inner.ifindex);
         let Ok(maps) = &mut table.fastpath_ports.maps else { return Ok(()) };
+        if table.devices_by_ifindex.values().any(|device| device.pair.is_some()) {
+            maps.set_has_qdisc(port, netlink::transmits_through_qdisc(current.ifindex))?;
+        }
         maps.enable_vlan_egress(port, &egress, pair_ifindex, mac, vlan)?;
         for ifindex in devices {
             let Some(device) = table.devices_by_ifindex.get_mut(&ifindex) else { continue };

@@ -52,6 +52,8 @@ impl XdpProgram {
             ifindex: socket_device.ifindex,
             frame_capacity: limits.max_frame_len,
             mac: device.mac,
+            has_local_senders: matches!(device.link_kind.as_deref(), Some("veth" | "bridge" | "macvlan")),
+            is_bridge: device.link_kind.as_deref() == Some("bridge"),
             truncates_oversized: device.mtu > limits.forwarding_mtu(),
             ..self.config
         })?;

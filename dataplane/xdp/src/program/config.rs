@@ -23,6 +23,8 @@ pub(super) struct ProgramConfig {
     pub(super) drops_transit: bool,
     pub(super) truncates_oversized: bool,
     pub(super) has_services: bool,
+    pub(super) has_local_senders: bool,
+    pub(super) is_bridge: bool,
     pub(super) vlans_without_nat: [u128; 32],
 }
 
@@ -41,6 +43,8 @@ impl ProgramConfig {
         out[41] = u8::from(self.drops_transit);
         out[42] = u8::from(self.truncates_oversized);
         out[43] = u8::from(self.has_services);
+        out[44] = u8::from(self.has_local_senders);
+        out[45] = u8::from(self.is_bridge);
         out[48..].copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
         out
     }

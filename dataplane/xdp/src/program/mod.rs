@@ -81,6 +81,7 @@ enum ProgramCounterIndex {
     DropOtherDevice,
     ReachedStack,
     DropInactiveMember,
+    DropOtherHost,
 }
 
 /// The program's counters, which can be read while the program is being changed.
@@ -106,6 +107,7 @@ impl ProgramCounters {
             drop_pair_full: self.pair_drops.load(Relaxed),
             drop_wrong_ingress_device: sum(ProgramCounterIndex::DropOtherDevice),
             drop_inactive_member: sum(ProgramCounterIndex::DropInactiveMember),
+            drop_other_host: sum(ProgramCounterIndex::DropOtherHost),
         }
     }
 

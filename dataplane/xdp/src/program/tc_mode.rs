@@ -132,7 +132,7 @@ impl XdpProgram {
 fn attach_to_hook(hook: TcHook<'_>, device: &InterfaceInfo, program: &OwnedFd) -> Result<(), PortError> {
     hook.attach(program.as_fd()).map_err(|source| PortError::KernelRequestFailed {
         context: format!(
-            "cannot attach a TC program to {}, which needs the kernel modules sch_ingress and cls_bpf",
+            "cannot attach a TC program to {} (before Linux 6.6, that needs the kernel modules sch_ingress and cls_bpf)",
             device.name
         ),
         source,

@@ -12,7 +12,7 @@ use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 /// code that treats an unset 0 as a sequence number.
 const INITIAL_SEQ: [u32; 2] = [1_000, 4_294_967_200];
 /// A flag that sends a segment to the slow path, where it has no other effect.
-const ECE: u8 = 0x40;
+const URG: u8 = 0x20;
 
 /// (sender, flags, sequence number, acknowledgement number, payload length). The numbers are relative to
 /// [`INITIAL_SEQ`].
@@ -154,7 +154,7 @@ fn j4_j6_all_segment_orders_match_slow_path() {
         Segment(1, SYN | ACK, 77, 1, 0),
         Segment(0, SYN, 500, 0, 0),
         Segment(1, RST, 201, 0, 0),
-        Segment(0, ECE | ACK, 11, 1, 5),
+        Segment(0, URG | ACK, 11, 1, 5),
         Segment(1, FIN | ACK, 201, 11, 0),
     ];
     let tcp_settings =

@@ -77,6 +77,32 @@ fn only_well_formed_sack_options_are_offloaded() {
     }
 }
 
+/// Covers the layouts that Linux writes, and every wrong length of the option.
+#[root_test]
+fn accurate_ecn_is_offloaded() {
+    let (mut twins, mut flow) = (Twins::new(""), new_flow(true, true));
+    for (sender, flags) in [(0, 0xc2), (1, 0x92), (0, 0x18 | 0x20)] {
+        twins.send(&mut flow, sender, &PacketOptions { tcp_flags: Some(flags), ..PacketOptions::default() });
+    }
+    for variant in 0..=255u8 {
+        let length = 2 + (variant & 3) * 3;
+        let mut bytes = vec![172 + (variant >> 1 & 2), length];
+        bytes.resize(length.into(), 0x77);
+        let sack = if variant & 8 == 0 { Vec::new() } else { sack_option(1).split_off(2) };
+        bytes.resize((bytes.len() + sack.len()).next_multiple_of(4) - sack.len(), 1);
+        let mut options = PacketOptions {
+            has_timestamps: variant & 16 != 0,
+            has_ae_flag: variant & 32 != 0,
+            tcp_flags: Some(0x10 | variant & 0xc0),
+            extra_tcp_options: [bytes, sack].concat(),
+            ..PacketOptions::default()
+        };
+        assert_eq!(twins.exchange(&mut flow, &options), [true; 2], "{variant:08b}");
+        options.extra_tcp_options[1] = variant >> 4;
+        twins.exchange(&mut flow, &options);
+    }
+}
+
 /// Covers partial checksums of inner packets, every single-bit error in the headers, and truncation.
 #[root_test]
 fn tunnels_match_engine_only() {

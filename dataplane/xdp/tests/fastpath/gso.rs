@@ -75,8 +75,13 @@ fn bytes_and_counters_match_those_of_the_segments() {
         for step in 0..100 {
             let (sender, mss) = (step % 2, [88, 536, 1399][random.below(3) as usize]);
             let len = mss * (2 + random.below(40) as usize) + random.below(3) as usize - 1;
-            let tcp_flags = Some(if step < 98 { 0x18 } else { 0x19 });
-            let options = PacketOptions { tcp_flags, has_timestamps: random.one_in(2), ..payload(len) };
+            let tcp_flags = Some(if step < 98 { 0x18 } else { 0x19 } | ((step / 2 % 4) as u8) << 6);
+            let options = PacketOptions {
+                tcp_flags,
+                has_ae_flag: step % 3 == 0,
+                has_timestamps: random.one_in(2),
+                ..payload(len)
+            };
             assert_eq!(
                 it.send(sender, Offload::Segments(mss as u16), options),
                 (len.div_ceil(mss), true),

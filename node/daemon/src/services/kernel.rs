@@ -62,6 +62,15 @@ pub(super) async fn normalized_table_lines(table: &str) -> Option<Vec<String>> {
     Some(lines.filter(|line| !line.is_empty() && *line != "flags owner").map(str::to_owned).collect())
 }
 
+/// A rule that the kernel lacks would keep the whole table from loading.
+pub(super) async fn can_match_sockets() -> bool {
+    let script: &str = "table inet tidegate_check { chain check { socket transparent <= 1; }; }\n";
+    let result = run_nft(&["--check", "-f", "-"], script).await;
+    result
+        .inspect_err(|error| tracing::warn!("deleting a qdisc will reset translated connections: {error}"))
+        .is_ok()
+}
+
 /// Runs `nft` with `input` on stdin, and returns its stdout.
 pub(super) async fn run_nft(arguments: &[&str], input: &str) -> Result<String, String> {
     let run = async {

@@ -263,7 +263,15 @@ impl NftTableManager {
             policy.as_ref().and_then(|policy| table::build_host_chains(&policy.policy_file, &inputs));
         let nat_chains: Option<String> = virtual_services::build_chains(&inputs.translations);
         let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some();
+        let mut nat_guard: Option<String> = policy
+            .as_ref()
+            .filter(|_| !tidegate_xdp::kernel_has_tcx())
+            .and_then(|active| table::build_nat_guard_chain(&active.policy, &inputs));
+        if nat_guard.is_some() && !kernel::can_match_sockets().await {
+            nat_guard = None;
+        }
         let rules: String = table::build_forward_chain(&inputs)
+            + &nat_guard.unwrap_or_default()
             + &host_chains.unwrap_or_default()
             + &nat_chains.unwrap_or_default();
         if let Some(loaded) = self.loaded_tables.as_mut().filter(|loaded| loaded.rules == rules) {

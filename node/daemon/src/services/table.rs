@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::net::IpAddr;
 use tidegate_config::NFT_INTERFACE_SET;
 use tidegate_rules::addr::{ICMP_ECHO_PSEUDO_PORT, proto};
-use tidegate_rules::{AllowedPorts, ApplicationTerm, PolicyFile, PortRange, ZoneService};
+use tidegate_rules::{AllowedPorts, ApplicationTerm, Policy, PolicyFile, PortRange, ZoneService};
 use tidegate_tunnels::NODE_DEVICE_NAME;
 
 /// The persistent table, which remains while the daemon is stopped.
@@ -136,6 +136,27 @@ pub(super) fn build_forward_chain(inputs: &NftTableInputs) -> String {
         format_nft_set(&names),
         format_nft_set(names.iter().map(|name| format!("{name} . {name}")))
     )
+}
+
+/// Returns a chain that keeps the kernel from resetting translated connections while a TC filter is missing, or `None`
+/// if NAT does not use the node's addresses. It drops only what `may_belong_to_nat` in classify.h gives to the workers.
+pub(super) fn build_nat_guard_chain(policy: &Policy, inputs: &NftTableInputs) -> Option<String> {
+    let nat = policy.nat_rules()?;
+    let has_nat = |zone: &str| {
+        policy.zones().iter().any(|it| &*it.name == zone && nat.shares_local_addresses_in(Some(it.id)))
+    };
+    let interfaces = inputs.zone_by_interface.iter().filter(|(_, zone)| has_nat(zone));
+    let names: Vec<String> = interfaces.map(|(name, _)| format!("\"{name}\"")).collect();
+    // With `br_netfilter`, the prerouting hook would run before the TC program.
+    // The comparison of `transparent` holds for any socket, including that of an unfinished handshake.
+    (!names.is_empty()).then(|| {
+        format!(
+            " chain nat_guard {{\n  type filter hook input priority raw; policy accept;\n  \
+             iifname != {} accept\n  udp dport 68 accept\n  socket transparent <= 1 accept\n  \
+             iifname @{NFT_INTERFACE_SET} ip protocol {{ tcp, udp }} meta pkttype host drop\n }}\n",
+            format_nft_set(&names)
+        )
+    })
 }
 
 /// Returns the chains for the node's own traffic, or `None` if no zone on this node has `services` and nothing
