@@ -128,7 +128,7 @@ impl Site {
     }
 
     /// Empties the outboxes. The announcements of virtual addresses are broadcasts, and are discarded.
-    fn collect_generated(&mut self) {
+    pub(super) fn collect_generated(&mut self) {
         for (port, frame) in self.cluster.nodes.iter_mut().flat_map(drain_outbox) {
             if let Some(neighbour) = Neighbour::receiving(port, &frame) {
                 self.generated.push((neighbour, parse_output(&frame)));

@@ -64,7 +64,7 @@ impl Choices {
         Choices { state: seed, made: Vec::new() }
     }
 
-    fn pick<T: Copy>(&mut self, values: &[T]) -> T {
+    pub(super) fn pick<T: Copy>(&mut self, values: &[T]) -> T {
         self.state = splitmix::next_output(self.state);
         let index = self.state as usize % values.len();
         self.made.push((index, values.len()));
@@ -100,7 +100,7 @@ impl Choices {
     }
 }
 
-const GROUP_NAT_TO_PROVIDERS: &str = r#"
+pub(super) const GROUP_NAT_TO_PROVIDERS: &str = r#"
 [[source_nat]]
 name = "a"
 to = "outside"

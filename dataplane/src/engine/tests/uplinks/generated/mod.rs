@@ -3,8 +3,11 @@
 
 mod events;
 mod features;
+mod hosts;
 mod office;
+mod outcomes;
 mod tunnels;
+mod world;
 
 use super::*;
 use features::{Choices, Event, Features, Routing};
@@ -122,16 +125,23 @@ fn check_site(features: &Features) {
     assert_eq!(tables[0], tables[1]);
 }
 
-#[test]
-fn generated_sites_keep_invariants() {
+fn check_seeds<T: std::fmt::Debug + std::panic::RefUnwindSafe>(draw: fn(&mut Choices) -> T, check: fn(&T)) {
     let seeds = std::env::var("TIDEGATE_SITE_SEEDS").map_or(DEFAULT_SEEDS, |it| it.parse().unwrap());
     let fails = |seed: &u64| {
-        let features = Choices::new(*seed).features();
-        std::panic::catch_unwind(|| check_site(&features))
-            .inspect_err(|_| println!("seed {seed}: {features:?}"))
-            .is_err()
+        let site = draw(&mut Choices::new(*seed));
+        std::panic::catch_unwind(|| check(&site)).inspect_err(|_| println!("seed {seed}: {site:?}")).is_err()
     };
     assert_eq!((0..seeds).filter(fails).collect::<Vec<_>>(), [0; 0], "these seeds have failed");
+}
+
+#[test]
+fn generated_sites_keep_invariants() {
+    check_seeds(Choices::features, check_site);
+}
+
+#[test]
+fn generated_sites_serve_their_hosts() {
+    check_seeds(world::Plan::draw, outcomes::check);
 }
 
 #[test]
