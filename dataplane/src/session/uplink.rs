@@ -129,13 +129,15 @@ impl SessionPath {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct UplinkEntry {
-    /// The encoded [`SessionPath`]. The first byte also holds `WAS_OFFERED` and `IS_LOST`.
+    /// The encoded [`SessionPath`]. The first byte also holds `WAS_OFFERED`, `IS_LOST` and `HAD_SPECIFIC_ROUTE`.
     encoded: [u8; SessionPath::ENCODED_LEN],
     /// The low bits of the time in milliseconds at which the uplink was lost. Valid only with `IS_LOST`.
     lost_at_ms: u16,
 }
 
 const SCOPE_BITS: u8 = 0b11_1100;
+/// The spare kind of uplink. It stands for `Outbound`, and never leaves this node.
+const HAD_SPECIFIC_ROUTE: u8 = 0b11;
 const WAS_OFFERED: u8 = 1 << 6;
 const IS_LOST: u8 = 1 << 7;
 
@@ -151,6 +153,7 @@ impl UplinkEntry {
 
     #[inline]
     pub fn path(mut self) -> SessionPath {
+        self.set_had_specific_route(false);
         self.encoded[0] &= !(WAS_OFFERED | IS_LOST);
         SessionPath::from_bytes(self.encoded).unwrap_or_default()
     }
@@ -158,6 +161,19 @@ impl UplinkEntry {
     #[inline]
     pub fn uplink(self) -> SessionUplink {
         self.path().uplink
+    }
+
+    /// Returns true if the pinned next hop was last in a best route that was no default route.
+    pub fn had_specific_route(self) -> bool {
+        self.encoded[0] & HAD_SPECIFIC_ROUTE == HAD_SPECIFIC_ROUTE
+    }
+
+    /// Does nothing unless the session is `Outbound`.
+    #[inline]
+    pub fn set_had_specific_route(&mut self, is_specific: bool) {
+        if self.encoded[0] & 1 != 0 {
+            self.encoded[0] = self.encoded[0] & !0b10 | u8::from(is_specific) << 1;
+        }
     }
 
     /// Returns true if this node has had a route over the uplink for this session.
@@ -211,6 +227,8 @@ mod tests {
         let mut entry = UplinkEntry::new(outbound(7, 255), true);
         assert_eq!(entry.mark_lost(65_000, 100), 100);
         assert_eq!(entry.mark_lost(67_000, 0), 2_100);
+        entry.set_had_specific_route(true);
+        assert!(entry.had_specific_route());
         assert_eq!(entry.path(), outbound(7, 255));
     }
 

@@ -31,6 +31,7 @@ pub(super) fn issues_relative_to_peers(
         }
         issues.extend(missing_default_routes(local, other));
         issues.extend(history.lost_routes(local, other));
+        issues.extend(history.lost_rule_routes(local, other));
     }
     issues.sort();
     issues.dedup_by(|a, b| a.is_same_issue(b));

@@ -66,6 +66,8 @@ pub enum ReadinessIssue {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         port: Option<String>,
     },
+    /// The node has lost a route in a table that an `ip rule` selects, or that rule, and another node still has it.
+    NoRuleRoute { table: u32, zone: String },
     /// The node has no route to the hosts of some replicated sessions.
     #[serde(rename = "no_way")]
     NoRouteToHosts {
@@ -197,6 +199,12 @@ impl ReadinessIssue {
                 ("service_failed", Warning, Failure, "run `journalctl -u tidegate-service@NAME`")
             }
             Self::NoRoute { .. } => ("no_route", Warning, Minor, "compare `ip route` on the nodes"),
+            Self::NoRuleRoute { .. } => (
+                "no_rule_route",
+                Warning,
+                Minor,
+                "compare `ip rule` and `ip route show table all` on the nodes",
+            ),
             Self::NoRouteToHosts { .. } => ("no_way", Warning, Minor, "compare `ip route` on the nodes"),
             Self::NoNatPorts => ("no_nat_ports", Warning, Transient, "wait for a minute"),
             Self::VpnGatewayNotRunning => ("no_gateway", Warning, Minor, "run `tidegate gateway show`"),
@@ -249,7 +257,9 @@ impl ReadinessIssue {
         Some(match self {
             ReadinessIssue::ZoneMismatch { port, .. } => format!("zone:{port}"),
             ReadinessIssue::SmallerMtu { port, .. } => format!("mtu:{port}"),
-            ReadinessIssue::NoRoute { zone, .. } | ReadinessIssue::NoRouteToHosts { zone, .. } => {
+            ReadinessIssue::NoRoute { zone, .. }
+            | ReadinessIssue::NoRuleRoute { zone, .. }
+            | ReadinessIssue::NoRouteToHosts { zone, .. } => {
                 format!("way:{zone}")
             }
             _ => return None,
@@ -325,6 +335,12 @@ impl fmt::Display for ReadinessIssue {
                     f,
                     "the node has no usable route to {prefix} via zone {zone}, but another node has \
                      such a route"
+                )
+            }
+            ReadinessIssue::NoRuleRoute { table, zone } => {
+                write!(
+                    f,
+                    "the node has lost a route via zone {zone} in routing table {table}, which another node still has"
                 )
             }
             ReadinessIssue::NoRouteToHosts { zone, affected_sessions: sessions, example_host: host } => {
@@ -407,7 +423,9 @@ pub fn without_consequences(issues: &[ReadinessIssue]) -> Vec<ReadinessIssue> {
     let failed_ports: Vec<&str> = issues.iter().filter_map(ReadinessIssue::failed_port).collect();
     let is_cause = |issue: &&ReadinessIssue| match issue {
         ReadinessIssue::NoRoute { port: Some(port), .. } => !failed_ports.contains(&port.as_str()),
-        ReadinessIssue::NoRoute { .. } | ReadinessIssue::NoRouteToHosts { .. } => failed_ports.is_empty(),
+        ReadinessIssue::NoRoute { .. }
+        | ReadinessIssue::NoRuleRoute { .. }
+        | ReadinessIssue::NoRouteToHosts { .. } => failed_ports.is_empty(),
         _ => true,
     };
     issues.iter().filter(is_cause).cloned().collect()

@@ -23,6 +23,9 @@ pub struct NodeReadiness {
     /// True if `specific_routes` is empty because the routing table is too large to compare.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub omits_specific_routes: bool,
+    /// The routes in the tables that rules select for transit traffic, by table. Releases up to 0.7.0 do not send this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rule_tables: BTreeMap<u32, RuleTable>,
     /// The active policy revision.
     pub policy_revision: Option<u32>,
     /// Issues that apply to every redundancy group.
@@ -96,6 +99,9 @@ pub struct ZoneRoute {
     pub prefix: String,
     pub zone: String,
 }
+
+/// The routes of a table that lead through ports, or `None` if there are too many to compare.
+pub type RuleTable = Option<BTreeSet<ZoneRoute>>;
 
 /// The default routes of one address family through one interface.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

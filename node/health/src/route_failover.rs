@@ -2,8 +2,8 @@
 //! is missing.
 //!
 //! A node without any default route yields to a standby that has one, unless the standby has more essential
-//! failures. For any other route, the standby must be worse in no respect. A handover therefore always improves
-//! the group's position, and cannot be reversed until a route or a monitor changes.
+//! failures. For any other route, the standby must be worse in no respect, apart from the rules' tables. A handover
+//! therefore always improves the group's position, and cannot be reversed until a route or a monitor changes.
 
 use crate::group::GroupHealth;
 use crate::issue::{ReadinessIssue, new_issues_after_failover, new_issues_after_switchover};
@@ -113,7 +113,9 @@ impl RouteComparison<'_> {
         let missing_on_peer: Vec<ReadinessIssue> =
             self.without_accepted(missing_default_routes(peer, self.local));
         let is_no_worse: bool = advert.health_penalty <= group.local_penalty.max(penalty::MINOR_ISSUE)
-            && new_issues_after_switchover(peer_issues, &group.local_issues).is_empty()
+            && new_issues_after_switchover(peer_issues, &group.local_issues)
+                .iter()
+                .all(|issue| matches!(issue, ReadinessIssue::NoRuleRoute { .. }))
             && missing_on_peer.is_empty();
         let has_the_essentials: bool =
             !missing_on_peer.iter().any(|issue| is_last_default_route(issue, peer))

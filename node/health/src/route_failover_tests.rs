@@ -118,6 +118,15 @@ fn accepted_difference_moves_nothing() {
 }
 
 #[test]
+fn lost_rule_route_blocks_no_failover() {
+    let mut cluster = Cluster::pair(&["wan2"], &["wan1", "wan2"]);
+    let issue = ReadinessIssue::NoRuleRoute { table: 100, zone: "dmz".into() };
+    cluster.peers.get_mut(&2).unwrap().issues_by_group.insert(GROUP.0, vec![issue]);
+    cluster.group.adverts.get_mut(&2).unwrap().health_penalty = penalty::MINOR_ISSUE;
+    assert_eq!(cluster.settle(), (true, Some(2)));
+}
+
+#[test]
 fn unready_standby_is_no_target() {
     let faults: [fn(&mut Cluster); 5] = [
         |cluster| cluster.group.adverts.get_mut(&2).unwrap().priority = 0,

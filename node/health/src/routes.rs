@@ -82,13 +82,20 @@ fn default_route_zones(node: &NodeReadiness) -> impl Iterator<Item = (&str, &str
         .chain(node.default_routes.iter().map(|route| (route.prefix.as_str(), route.zone.as_str())))
 }
 
-/// Returns true if the node's longest prefix that contains the route's prefix leads into the route's zone.
-fn is_covered(node: &NodeReadiness, route: &ZoneRoute) -> bool {
-    let Ok(wanted) = route.prefix.parse::<IpNet>() else { return false };
-    node.specific_routes
+fn rule_routes(node: &NodeReadiness) -> impl Iterator<Item = (u32, ZoneRoute)> {
+    node.rule_tables
         .iter()
-        .map(|own| (own.prefix.as_str(), own.zone.as_str()))
-        .chain(default_route_zones(node))
+        .flat_map(|(table, routes)| routes.iter().flatten().map(|route| (*table, route.clone())))
+}
+
+fn prefix_and_zone(route: &ZoneRoute) -> (&str, &str) {
+    (&route.prefix, &route.zone)
+}
+
+/// Returns true if the longest prefix of `table` that contains the route's prefix leads into the route's zone.
+fn is_covered<'a>(table: impl Iterator<Item = (&'a str, &'a str)>, route: &ZoneRoute) -> bool {
+    let Ok(wanted) = route.prefix.parse::<IpNet>() else { return false };
+    table
         .filter_map(|(prefix, zone)| {
             let prefix: IpNet = prefix.parse().ok()?;
             prefix.contains(&wanted).then_some((prefix.prefix_len(), zone == route.zone))
@@ -97,11 +104,12 @@ fn is_covered(node: &NodeReadiness, route: &ZoneRoute) -> bool {
         .is_some_and(|(_, is_same_zone)| is_same_zone)
 }
 
-/// The specific routes that this node has had. Nodes often differ in such routes by design, so only a route
-/// that this node has lost counts as missing.
+/// The specific routes, and the routes in the rules' tables, that this node has had. Nodes often differ in such routes by
+/// design, so only a route that this node has lost counts as missing.
 #[derive(Default)]
 pub struct SpecificRouteHistory {
     seen: BTreeSet<ZoneRoute>,
+    seen_in_rule_tables: BTreeSet<(u32, ZoneRoute)>,
 }
 
 impl SpecificRouteHistory {
@@ -111,14 +119,34 @@ impl SpecificRouteHistory {
             self.seen.clear();
         }
         self.seen.extend(local.specific_routes.iter().cloned());
+        if self.seen_in_rule_tables.len() > 4 * MAX_COMPARED_ROUTES {
+            self.seen_in_rule_tables.clear();
+        }
+        self.seen_in_rule_tables.extend(rule_routes(local));
+    }
+
+    /// Like `lost_routes`, for the rules' tables. There is one issue for each table and zone.
+    pub fn lost_rule_routes(&self, local: &NodeReadiness, peer: &NodeReadiness) -> BTreeSet<ReadinessIssue> {
+        let is_missing = |(table, route): &(u32, ZoneRoute)| {
+            local.rule_tables.get(table).is_none_or(|own| {
+                own.as_ref().is_some_and(|own| {
+                    !own.contains(route) && !is_covered(own.iter().map(prefix_and_zone), route)
+                })
+            })
+        };
+        rule_routes(peer)
+            .filter(|it| self.seen_in_rule_tables.contains(it) && is_missing(it))
+            .map(|(table, route)| ReadinessIssue::NoRuleRoute { table, zone: route.zone })
+            .collect()
     }
 
     /// Returns an issue for each specific route that this node has lost and `peer` still has.
     pub fn lost_routes(&self, local: &NodeReadiness, peer: &NodeReadiness) -> Vec<ReadinessIssue> {
+        let table = || local.specific_routes.iter().map(prefix_and_zone).chain(default_route_zones(local));
         peer.specific_routes
             .iter()
             .filter(|route| self.seen.contains(*route))
-            .filter(|route| !local.specific_routes.contains(route) && !is_covered(local, route))
+            .filter(|route| !local.specific_routes.contains(route) && !is_covered(table(), route))
             .map(no_route_issue)
             .collect()
     }

@@ -77,6 +77,8 @@ struct Round {
 pub struct UplinkMonitor {
     health: UplinkHealth,
     is_lossy: bool,
+    /// True if the uplink has fallen silent again during its hold time, and has not been up since.
+    is_flapping: bool,
     /// What counts for the routes while the health is unknown, and for how many more ticks.
     assumed: Option<(UplinkHealth, u32)>,
     silent_ticks: u32,
@@ -90,6 +92,7 @@ impl UplinkMonitor {
         UplinkMonitor {
             health,
             is_lossy: false,
+            is_flapping: false,
             assumed: None,
             silent_ticks: 0,
             recovering_ticks: 0,
@@ -105,6 +108,14 @@ impl UplinkMonitor {
     /// Returns the health by which the node routes.
     pub fn effective_health(&self) -> UplinkHealth {
         self.assumed.filter(|_| self.health == UplinkHealth::Unknown).map_or(self.health(), |(it, _)| it)
+    }
+
+    /// Returns true if the uplink's sessions cannot count on it. They can from its first reply after a single outage.
+    pub fn has_failed(&self) -> bool {
+        match self.effective_health() {
+            UplinkHealth::Recovering => self.is_flapping,
+            health => health.is_down(),
+        }
     }
 
     /// Advances by one tick in which the uplink cannot be probed. If that leaves its `health` unknown, the node routes
@@ -127,7 +138,9 @@ impl UplinkMonitor {
         if self.health == UplinkHealth::Stopped {
             self.health = UplinkHealth::Unknown;
         }
+        self.is_flapping &= self.health.is_down();
         if self.silent_ticks >= SILENT_TICKS_MAX || self.health == UplinkHealth::Unusable {
+            self.is_flapping |= self.health == UplinkHealth::Recovering;
             self.health = UplinkHealth::Silent;
         }
         self.recovering_ticks =
@@ -151,13 +164,16 @@ impl UplinkMonitor {
 
     /// Records an echo reply. A late reply counts too, because a congested uplink still works.
     pub fn record_reply(&mut self, sequence: u16, target: usize, hold_s: u32, now_us: u64) {
-        let Some(round) = self.rounds.iter_mut().find(|round| round.sequence == sequence) else { return };
+        let Some(index) = self.rounds.iter().position(|round| round.sequence == sequence) else { return };
+        let round: &mut Round = &mut self.rounds[index];
         round.answered_targets |= 1 << target;
         round.first_rtt_us.get_or_insert(now_us.saturating_sub(round.sent_at_us));
         if self.health == UplinkHealth::Silent {
-            // An outage is not loss, or it would delay the failback.
-            let unanswered = self.rounds.iter().skip(1).take_while(|it| it.first_rtt_us.is_none()).count();
-            self.rounds.drain(1..1 + unanswered);
+            // An outage is not loss, or it would delay the failback. The first reply may be to an older probe that
+            // has waited for ARP.
+            let unanswered =
+                self.rounds.iter().skip(index + 1).take_while(|it| it.first_rtt_us.is_none()).count();
+            self.rounds.drain(index + 1..index + 1 + unanswered);
         }
         self.record_answer(hold_s);
     }
@@ -280,6 +296,28 @@ mod tests {
         let mut monitor = UplinkMonitor::new(Up);
         run(&mut monitor, 100, || false);
         assert_eq!(run(&mut monitor, 12, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn an_outage_is_not_loss_if_arp_releases_older_probes() {
+        let mut monitor = UplinkMonitor::new(Up);
+        let sequences: Vec<_> = (0..30 * TICKS_PER_S).filter_map(|_| monitor.tick(0)).collect();
+        for sequence in sequences.last_chunk::<3>().unwrap() {
+            monitor.record_reply(*sequence, 1, 10, 700);
+            monitor.judge_loss(true, u64::MAX);
+        }
+        assert_eq!(run(&mut monitor, 12, || true).pop(), Some(Up));
+    }
+
+    #[test]
+    fn sessions_cannot_count_on_a_flapping_uplink() {
+        let mut monitor = UplinkMonitor::new(Up);
+        let failed = [2, 2, 30, 2].map(|working_s| {
+            run(&mut monitor, 5, || false);
+            run(&mut monitor, working_s, || true);
+            monitor.has_failed()
+        });
+        assert_eq!(failed, [false, true, false, false]);
     }
 
     #[test]

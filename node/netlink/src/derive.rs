@@ -181,7 +181,7 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     let port_by_ifindex: BTreeMap<u32, PortId> = port_ids_by_ifindex(&state.ports);
     for hop in state.uplink_routes.hops() {
         if let Some(port) = port_by_ifindex.get(&hop.ifindex) {
-            builder.declare_uplink(*port, hop.gateway.into(), !state.uplink_routes.is_demoted(hop));
+            builder.declare_uplink(*port, hop.gateway.into(), !state.uplink_routes.has_failed(hop));
         }
     }
 

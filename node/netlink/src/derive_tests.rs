@@ -16,6 +16,7 @@ fn ethernet_link(ifindex: u32, name: &str) -> KernelLink {
         oper_up: true,
         is_vlan: false,
         in_vrf: false,
+        alternative_names: Vec::new(),
     }
 }
 

@@ -56,6 +56,7 @@ pub struct KernelLink {
     pub oper_up: bool,
     pub is_vlan: bool,
     pub in_vrf: bool,
+    pub alternative_names: Vec<String>,
 }
 
 /// The state of a bond member. A change to this state does not have to change the bond's own link.
@@ -106,6 +107,8 @@ pub(super) struct KernelRule {
     pub to: IpNet,
     /// The name of the incoming interface to match.
     pub input_interface: Option<String>,
+    /// True if the kernel has bound that name to no interface. A later alternative name does not bind it.
+    pub is_detached: bool,
     pub transport: Option<TransportSelector>,
     /// The value and the mask of `fwmark`.
     pub mark: Option<(u32, u32)>,

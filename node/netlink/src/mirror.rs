@@ -378,7 +378,7 @@ impl KernelMirror {
             tokio::time::timeout_at(deadline, routes.advance(&mut kernel.routes)).await.unwrap_or(Ok(()))?;
         }
         if std::mem::take(&mut routes.have_rules_changed) {
-            kernel.rules = read_rules(&connections.dump_handle).await?;
+            kernel.rules = read_rules().await?;
         }
         Ok(())
     }

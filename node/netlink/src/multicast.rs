@@ -175,6 +175,7 @@ mod tests {
                 oper_up: true,
                 is_vlan: false,
                 in_vrf: false,
+                alternative_names: Vec::new(),
             }),
             no_link_reason: None,
             allows_partial_checksums: false,

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
     BondPortState, InfoBondPort, InfoKind, InfoPortData, InfoPortKind, LinkAttribute, LinkFlags, LinkInfo,
-    LinkLayerType, LinkMessage, MiiStatus,
+    LinkLayerType, LinkMessage, MiiStatus, Prop,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
@@ -25,10 +25,17 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
         oper_up: message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
         is_vlan: false,
         in_vrf: false,
+        alternative_names: Vec::new(),
     };
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
+            LinkAttribute::PropList(properties) => {
+                let names = properties
+                    .iter()
+                    .filter_map(|it| if let Prop::AltIfName(name) = it { Some(name) } else { None });
+                link.alternative_names = names.cloned().collect();
+            }
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Address(bytes) if message.header.link_layer_type == LinkLayerType::Ether => {
                 link.mac = <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac);

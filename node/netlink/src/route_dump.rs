@@ -1,4 +1,4 @@
-//! Dumps routes and nexthop objects. These functions block, for seconds with a full BGP table.
+//! Dumps routes, rules and nexthop objects. These functions block, for seconds with a full BGP table.
 
 use super::dump_gaps::{GapFinder, Gaps, Position};
 use super::kernel_route::RT_TABLE_MAIN;
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 const RTM_SETLINK: u16 = 19;
 const RTM_GETROUTE: u16 = 26;
+const RTM_GETRULE: u16 = 34;
 const RTM_GETNEXTHOP: u16 = 106;
 const NETLINK_HEADER_BYTES: usize = 16;
 const LOOPBACK_IFINDEX: u32 = 1;
@@ -74,6 +75,12 @@ pub fn read_main_routes(family: AddressFamily) -> io::Result<Vec<RouteMessage>> 
         routes.extend(parse_without_metrics(message.payload()))
     })?;
     Ok(routes)
+}
+
+/// Passes on the payload of each routing rule.
+pub(super) fn for_each_rule(family: AddressFamily, mut handle: impl FnMut(&[u8])) -> io::Result<()> {
+    let header: Vec<u8> = [vec![family.into()], vec![0; 11]].concat();
+    DumpSocket::open(0)?.request(RTM_GETRULE, NLM_F_DUMP, &header, |message, _| handle(message.payload()))
 }
 
 struct DumpSocket {

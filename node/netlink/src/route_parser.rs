@@ -94,12 +94,21 @@ pub(super) fn parse_route(payload: &[u8]) -> Option<(KernelRoute, Option<Duratio
 
 /// Decodes a route for the netlink library, without the metrics. The library fails on some, such as `congctl`.
 pub(super) fn parse_without_metrics(payload: &[u8]) -> Option<RouteMessage> {
-    let mut bytes: Vec<u8> = payload.get(..RTMSG_BYTES)?.to_vec();
-    for attribute in attributes(&payload[RTMSG_BYTES..]).filter(|it| it.kind() != RTA_METRICS) {
+    RouteMessage::parse(&RouteMessageBuffer::new(&remove_attribute(payload, RTA_METRICS)?.0)).ok()
+}
+
+/// Returns a route or a rule, whose headers have the same size, without one attribute. Also returns its value.
+pub(super) fn remove_attribute(payload: &[u8], kind: u16) -> Option<(Vec<u8>, Option<Vec<u8>>)> {
+    let (mut bytes, mut removed) = (payload.get(..RTMSG_BYTES)?.to_vec(), None);
+    for attribute in attributes(&payload[RTMSG_BYTES..]) {
         let len: usize = usize::from(attribute.length()).next_multiple_of(4);
-        bytes.extend(attribute.into_inner().get(..len)?);
+        if attribute.kind() == kind {
+            removed = Some(attribute.value().to_vec());
+        } else {
+            bytes.extend(attribute.into_inner().get(..len)?);
+        }
     }
-    RouteMessage::parse(&RouteMessageBuffer::new(&bytes)).ok()
+    Some((bytes, removed))
 }
 
 fn attributes(bytes: &[u8]) -> impl Iterator<Item = NlaBuffer<&[u8]>> {

@@ -16,8 +16,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::route::{
-    BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingRule,
+    BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingAction, RoutingRule,
 };
+
+/// The table for tunnel prefixes, and those of the uplinks.
+const OWN_TABLES: std::ops::Range<u32> = UNREACHABLE_TABLE..7500;
 
 /// The routing tables and rules, converted for the dataplane.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -25,6 +28,8 @@ pub struct RoutingTables {
     pub main_table: RouteTable,
     /// The other tables that rules refer to, starting at `TableId` 1.
     pub other_tables: Vec<RouteTable>,
+    /// The kernel's ID of each of `other_tables`.
+    pub other_table_ids: Vec<u32>,
     /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
     /// Messages about routes and rules that the dataplane cannot use.
@@ -50,6 +55,19 @@ impl RoutingTables {
             }
         }
         hops
+    }
+
+    /// Returns the other tables that a rule selects for transit traffic, each with its kernel ID. Omits Tidegate's own.
+    pub fn transit_tables(&self) -> impl Iterator<Item = (u32, &RouteTable)> {
+        let is_selected = |id: u16| {
+            self.rules
+                .iter()
+                .any(|rule| matches!(rule.action, RoutingAction::Lookup { table, .. } if table.0 == id))
+        };
+        let tables = self.other_table_ids.iter().copied().zip(&self.other_tables).zip(1..);
+        tables
+            .filter(move |((kernel_id, _), id)| is_selected(*id) && !OWN_TABLES.contains(kernel_id))
+            .map(|(it, _)| it)
     }
 
     /// Returns the number of routes in all tables.
@@ -92,7 +110,11 @@ pub(super) fn convert_routes(
         ));
     }
     converted.rules = convert_rules(kernel, port_by_ifindex, &table_ids, &mut notes.listed);
-    RoutingTables { unusable_route_and_rule_notes: notes.listed, ..converted }
+    RoutingTables {
+        unusable_route_and_rule_notes: notes.listed,
+        other_table_ids: table_ids.split_off(1),
+        ..converted
+    }
 }
 
 fn convert_table(

@@ -64,6 +64,7 @@ fn default_kernel_tables() -> KernelTables {
             admin_up: true,
             oper_up: true,
             in_vrf: false,
+            alternative_names: Vec::new(),
             is_vlan: false,
         };
         kernel.links_by_ifindex.insert(ifindex, link);

@@ -22,7 +22,9 @@ pub(super) fn convert_rules(
     for rule in &kernel.rules {
         let Some(action) = convert_rule_action(rule, tables) else { continue };
         let port_by_name = |name: &String| {
-            let link = kernel.links_by_ifindex.values().find(|link| link.name == *name)?;
+            let link = kernel.links_by_ifindex.values().find(|link| {
+                link.name == *name || !rule.is_detached && link.alternative_names.contains(name)
+            })?;
             port_by_ifindex.get(&link.ifindex).copied()
         };
         let input = rule.input_interface.as_ref().map(port_by_name);

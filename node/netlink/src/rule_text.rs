@@ -43,7 +43,12 @@ pub(super) fn read_table_names() -> TableNames {
     names
 }
 
-pub(super) fn describe(message: &RuleMessage, rule: &KernelRule, table_names: &TableNames) -> String {
+pub(super) fn describe(
+    message: &RuleMessage,
+    rule: &KernelRule,
+    tunnel_id: Option<u64>,
+    table_names: &TableNames,
+) -> String {
     let prefix = |net: IpNet| match net.prefix_len() {
         0 => "all".to_owned(),
         len if len == net.max_prefix_len() => net.addr().to_string(),
@@ -61,6 +66,7 @@ pub(super) fn describe(message: &RuleMessage, rule: &KernelRule, table_names: &T
         format!("{}: {}from {}", rule.priority, if rule.inverted { "not " } else { "" }, prefix(rule.from)),
     ));
     parts.extend(rule.mark.map(|(value, mask)| (3, format!("fwmark {}", masked(value, mask, u32::MAX)))));
+    parts.extend(tunnel_id.map(|id| (10, format!("tun_id {id}"))));
     parts.extend(rule.suppress_prefix_len.map(|len| (12, format!("suppress_prefixlength {len}"))));
     parts.extend(message.attributes.iter().filter_map(|attribute| {
         Some(match attribute {

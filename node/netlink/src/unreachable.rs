@@ -153,8 +153,7 @@ impl UnreachableRoutes {
     /// Returns the first error of the kernel. The changes before it stay.
     pub async fn install_device_routes(&self) -> std::io::Result<()> {
         let (handle, _connection): (Handle, JoinSet<()>) = connect()?;
-        let installed: UnreachableRoutes =
-            read_installed_unreachable_routes(&handle).await.map_err(to_io_error)?;
+        let installed: UnreachableRoutes = read_installed_unreachable_routes().await.map_err(to_io_error)?;
         self.add_missing(&handle, &installed, (RouteKind::Unicast, RouteType::Unicast))
             .await
             .map_err(to_io_error)
@@ -181,7 +180,7 @@ impl UnreachableRoutes {
     /// Updates the kernel's routes and rules to match these. Adds routes before deleting any, so that an
     /// address in both the old and the new set is never reachable in between.
     async fn reconcile(&self, handle: &Handle) -> Result<(), MirrorError> {
-        let installed: UnreachableRoutes = read_installed_unreachable_routes(handle).await?;
+        let installed: UnreachableRoutes = read_installed_unreachable_routes().await?;
         // Exemptions first: the cluster's own connections may depend on them.
         self.add_missing(handle, &installed, (RouteKind::Throw, RouteType::Throw)).await?;
         self.add_missing(handle, &installed, (RouteKind::Unreachable, RouteType::Unreachable)).await?;
@@ -207,11 +206,11 @@ impl UnreachableRoutes {
     }
 }
 
-async fn read_installed_unreachable_routes(handle: &Handle) -> Result<UnreachableRoutes, MirrorError> {
+async fn read_installed_unreachable_routes() -> Result<UnreachableRoutes, MirrorError> {
     let routes = tokio::task::spawn_blocking(|| route_dump::dump(Some(TABLE), 0).map(|dump| dump.routes))
         .await
         .map_err(std::io::Error::from)??;
-    let kernel = KernelTables { rules: rules::read_rules(handle).await?, routes, ..KernelTables::default() };
+    let kernel = KernelTables { rules: rules::read_rules().await?, routes, ..KernelTables::default() };
     Ok(UnreachableRoutes::from_kernel(&kernel))
 }
 

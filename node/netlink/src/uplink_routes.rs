@@ -14,12 +14,15 @@ use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 
 /// The metric of the route for new flows. It is lower than the defaults of DHCP clients and of IPv6.
 const SELECTED_METRIC: u32 = 74;
 /// The first metric of the uplinks' individual routes.
 const WORKING_METRIC: u32 = 7400;
 const FAILED_METRIC: u32 = 7500;
+/// Release 0.7.0 reads such a metric as failed.
+const RECOVERING_METRIC: u32 = 7600;
 /// The first of the tables that keep the node's own packets on the uplink of their source address.
 const FIRST_SOURCE_TABLE: u32 = 7410;
 /// The priority of the rules that give the main table's specific routes precedence over those tables.
@@ -40,7 +43,9 @@ pub struct UplinkRouteSpec {
     pub index: u32,
     pub weight: u8,
     pub is_selected: bool,
-    pub is_down: bool,
+    pub has_failed: bool,
+    /// True during the hold time after a failure.
+    pub is_recovering: bool,
     /// The node's own address on the uplink.
     pub source: Option<IpAddr>,
     /// True if the gateway is outside the interface's subnets.
@@ -104,9 +109,18 @@ impl UplinkRoutes {
         self.routes.keys().any(|key| key.is_v6 == is_v6)
     }
 
-    /// Returns true if the next hop has the route of a failed uplink. This preserves the state across a restart.
+    /// Returns true if the next hop has the route of a failed or recovering uplink. This preserves the state across a
+    /// restart.
     pub fn is_demoted(&self, hop: UplinkHop) -> bool {
-        self.routes.iter().any(|(key, hops)| key.metric >= FAILED_METRIC && *hops == [(hop, 1)])
+        self.has_metric_in(hop, FAILED_METRIC..u32::MAX)
+    }
+
+    pub(super) fn has_failed(&self, hop: UplinkHop) -> bool {
+        self.has_metric_in(hop, FAILED_METRIC..RECOVERING_METRIC)
+    }
+
+    fn has_metric_in(&self, hop: UplinkHop, metrics: Range<u32>) -> bool {
+        self.routes.iter().any(|(key, hops)| metrics.contains(&key.metric) && *hops == [(hop, 1)])
     }
 
     /// Returns the next hop of each uplink that has a route.
@@ -130,7 +144,12 @@ impl UplinkRoutes {
             let selected = family.iter().filter(|it| it.is_selected).map(|it| (it.hop, it.weight.into()));
             planned.add_route(key(RT_TABLE_MAIN, SELECTED_METRIC), selected.collect());
             for uplink in &family {
-                let metric = if uplink.is_down { FAILED_METRIC } else { WORKING_METRIC } + uplink.index;
+                let metric = uplink.index
+                    + match (uplink.has_failed, uplink.is_recovering) {
+                        (true, _) => FAILED_METRIC,
+                        (_, true) => RECOVERING_METRIC,
+                        _ => WORKING_METRIC,
+                    };
                 planned.add_route(key(RT_TABLE_MAIN, metric), vec![(uplink.hop, 1)]);
                 let has_own_source =
                     family.len() > 1 && family.iter().filter(|it| it.source == uplink.source).count() == 1;

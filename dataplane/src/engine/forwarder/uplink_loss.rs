@@ -96,11 +96,12 @@ impl Forwarder {
             L4::LaterFragment => false,
             _ => timer.observe_datagram(now),
         };
-        (has_stalled && self.end_for_path_change(state, slot, RevocationTrigger::Packet)).then(|| {
-            match can_start_session(ctx) {
-                true => self.process_first_packet(state, frame, ctx, None, now),
-                false => Verdict::Drop(DropReason::UplinkLost),
-            }
+        let has_ended: bool = has_stalled
+            && state.path_follower().confirm_stall(slot)
+            && self.end_for_path_change(state, slot, RevocationTrigger::Packet);
+        has_ended.then(|| match can_start_session(ctx) {
+            true => self.process_first_packet(state, frame, ctx, None, now),
+            false => Verdict::Drop(DropReason::UplinkLost),
         })
     }
 

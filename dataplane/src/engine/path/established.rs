@@ -33,6 +33,10 @@ impl PathSelector<'_> {
             public_source: self.nat.public_source(sessions, slot, direction),
             path: sessions.uplink_entry(slot).path(),
             was_offered: sessions.uplink_entry(slot).was_offered(),
+            had_specific_route: sessions.uplink_entry(slot).had_specific_route(),
+            is_answered: sessions.cold_lines(slot).tracking_by_direction[Direction::Reply].tcp_tracking_flags
+                != 0,
+            opposite_port: sessions.ingress_ports(slot)[direction.opposite()],
             is_tcp: real.protocol == proto::TCP,
             permission,
         };
@@ -100,8 +104,10 @@ impl PathSelector<'_> {
             Ok(hops) => hops,
             Err(reason) => return flow.unchanged(RouteResolution::Drop(reason)),
         };
-        let in_zone: Option<&NextHop> = self.hop_in_zone(flow, hops.without_backups());
-        let Some(best) = in_zone.or_else(|| self.routes.best_hop(hops.best, flow.hash)) else {
+        let wanted: Option<&NextHop> = self.wanted_shared_uplink(flow, hops);
+        let in_zone: Option<&NextHop> =
+            self.hop_in_zone(flow, hops.without_backups()).filter(|hop| wanted.is_none_or(|it| it == *hop));
+        let Some(best) = in_zone.or(wanted).or_else(|| self.routes.best_hop(hops.best, flow.hash)) else {
             return flow.unchanged(RouteResolution::Drop(DropReason::NoRoute));
         };
         if self.routes.usable_port(best).is_none() {
@@ -113,8 +119,11 @@ impl PathSelector<'_> {
             };
         }
         let scope: RouteScope = self.routes.scope_of(hops.is_default, best, flow.key.dst);
+        if let Some(own) = self.uplink_for_replies(flow, hops, best) {
+            return SessionRoute { rule: PathRule::Stays, ..self.route_via(flow, own, scope) };
+        }
         if in_zone.is_some() && flow.pinned_tags().is_none_or(|tags| self.hop_tags(best) == Some(tags)) {
-            return self.route_via(flow, best, scope);
+            return SessionRoute { is_specific: !hops.is_default, ..self.route_via(flow, best, scope) };
         }
         self.route_after_change(flow, hops, best, scope)
     }

@@ -85,6 +85,9 @@ impl PathSelector<'_> {
             public_source: Some(addressed),
             path: self.initial_path(ctx, addressed, hop),
             was_offered: false,
+            had_specific_route: false,
+            is_answered: false,
+            opposite_port: Some(ctx.ingress_port),
             is_tcp: ctx.tuple.protocol == proto::TCP,
             permission: &|_| Permission::SameTranslation,
         })

@@ -3,7 +3,7 @@
 use super::{PathRule, Permission, SessionRoute};
 use crate::addr::Addr;
 use crate::names::ZoneId;
-use crate::route::{RouteKey, RouteResolution, RouteScope};
+use crate::route::{PortId, RouteKey, RouteResolution, RouteScope};
 use crate::session::Direction;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkTag};
 
@@ -18,6 +18,11 @@ pub(super) struct Flow<'a> {
     pub(super) path: SessionPath,
     /// True if this node has had a route over the session's uplink.
     pub(super) was_offered: bool,
+    pub(super) had_specific_route: bool,
+    /// True if any node has seen a reply.
+    pub(super) is_answered: bool,
+    /// The interface on which this node last received the opposite direction.
+    pub(super) opposite_port: Option<PortId>,
     pub(super) is_tcp: bool,
     /// Evaluates the policy for another egress zone.
     pub(super) permission: &'a dyn Fn(ZoneId) -> Permission,
@@ -49,6 +54,7 @@ impl Flow<'_> {
             resolution,
             rule: PathRule::Unchanged,
             is_pinned: false,
+            is_specific: self.had_specific_route,
             path: self.path,
             new_zone: None,
         }

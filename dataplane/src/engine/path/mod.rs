@@ -43,6 +43,8 @@ pub(in crate::engine) struct SessionRoute {
     pub(in crate::engine) rule: PathRule,
     /// True if the route uses the session's uplink.
     pub(in crate::engine) is_pinned: bool,
+    /// The new value of `UplinkEntry::had_specific_route`.
+    pub(in crate::engine) is_specific: bool,
     /// The path that a node must store when it forwards a packet over this route.
     pub(in crate::engine) path: SessionPath,
     /// The zone into which the route now leads, if the session may follow with the policy's permission.

@@ -7,6 +7,7 @@ use crate::drops::DropReason;
 use crate::names::ZoneId;
 use crate::route::{NextHop, OfferedHops, RouteScope};
 use crate::session::Direction;
+use std::net::IpAddr;
 use tidegate_rules::{KeepSessions, Uplink};
 
 impl PathSelector<'_> {
@@ -26,16 +27,21 @@ impl PathSelector<'_> {
             && scope <= flow.scope()
             && self.is_source_valid_on_hop(&flow.key, source, best);
         let can_move: bool = self.fits(flow, best) || may_follow && permission == Permission::SameTranslation;
+        let has_lost_private_line: bool = flow.had_specific_route && is_private(flow.key.dst);
         let can_restart: bool = permission != Permission::Denied
-            && (source.is_some() || may_follow && flow.scope() == RouteScope::Default);
+            && (source.is_some()
+                || may_follow && flow.scope() == RouteScope::Default && !has_lost_private_line);
         if let Some(own) = self.hop_between_uplinks(flow, hops, best) {
-            let is_best_down: bool =
-                self.declared(best).is_some() && !self.routes.is_uplink_up(best, flow.key.dst);
+            let is_best_down: bool = self.declared(best).is_some()
+                && !self.routes.is_uplink_up(best, flow.key.dst)
+                && (hops.is_default || flow.is_answered);
+            // The session's uplink would be the best route if it were not lossy or recovering.
+            let is_own_avoided: bool = hops.is_default && self.priority(own) < self.priority(best);
             let rule: PathRule = match self.routes.is_uplink_up(own, flow.key.dst) {
-                true if self.keeps_session(flow, own, best) => PathRule::Stays,
-                true => PathRule::NotKept,
-                false if can_restart && !is_best_down => PathRule::StaysWhileWorking,
-                false => PathRule::StaysWithoutAlternative,
+                true if !self.keeps_session(flow, own, best) => PathRule::NotKept,
+                true if flow.is_answered || is_own_avoided => PathRule::Stays,
+                _ if can_restart && !is_best_down => PathRule::StaysWhileWorking,
+                _ => PathRule::StaysWithoutAlternative,
             };
             let has_started_here: bool =
                 flow.path.is_on_first_uplink() && self.hop_tags(own) == flow.pinned_tags();
@@ -57,7 +63,7 @@ impl PathSelector<'_> {
             false => flow.unchanged(self.routes.resolve_hop(best, flow.key.dst)),
         };
         match source {
-            _ if can_move => SessionRoute { rule: PathRule::Moves, ..route },
+            _ if can_move => SessionRoute { rule: PathRule::Moves, is_specific: !hops.is_default, ..route },
             // Waiting for a route is pointless, so the packet starts a new session.
             Some(source) if self.is_address_gone(source) && !self.has_lost_interface(flow, best) => route,
             Some(_) => route.dropped(DropReason::UplinkLost, can_restart),
@@ -90,6 +96,59 @@ impl PathSelector<'_> {
             .filter(|hop| hop.port.is_some_and(|port| self.routes.has_default_route(port, flow.key.dst)))
     }
 
+    /// With load sharing, returns the uplink of a session that has no reason to stay on its own: the one of a new flow,
+    /// or the one in another zone from which its client has just sent.
+    #[inline]
+    pub(super) fn wanted_shared_uplink<'h>(
+        &self,
+        flow: &Flow<'_>,
+        hops: OfferedHops<'h>,
+    ) -> Option<&'h NextHop> {
+        let hop: &NextHop = match flow.direction {
+            _ if hops.best.len() < 2 => return None,
+            Direction::Original if flow.is_answered && flow.path.is_on_first_uplink() => return None,
+            Direction::Original => flow.pinned_tags().and(self.routes.best_hop(hops.best, flow.hash))?,
+            Direction::Reply => {
+                hops.best.iter().find(|hop| hop.port == self.reply_port && !self.fits(flow, hop))?
+            }
+        };
+        self.routes.is_uplink_up(hop, flow.key.dst).then_some(hop)
+    }
+
+    /// Row 2 for the replies of an untranslated server: returns the client's uplink, if it is up but not in the best
+    /// route. A node that has not seen the client assumes the preferred uplink of the session's zone.
+    #[inline]
+    pub(super) fn uplink_for_replies<'h>(
+        &self,
+        flow: &Flow<'_>,
+        hops: OfferedHops<'h>,
+        best: &NextHop,
+    ) -> Option<&'h NextHop> {
+        if flow.direction == Direction::Original
+            || flow.public_source.is_some()
+            || self.reply_port == best.port
+            || !self.routes.is_uplink_up(best, flow.key.dst)
+        {
+            return None;
+        }
+        let own: &NextHop = hops
+            .all()
+            .filter(|hop| self.routes.is_uplink_up(hop, flow.key.dst) && self.fits(flow, hop))
+            .filter(|hop| flow.opposite_port.is_none_or(|port| hop.port == Some(port)))
+            .min_by_key(|hop| self.priority(hop))?;
+        // Within one zone, requests on a backup line do not show that the replies have ever used it.
+        let has_started_here: bool =
+            flow.path.moves == 0 && flow.scope() == RouteScope::Default && !self.fits(flow, best);
+        (!hops.best.contains(own)
+            && (self.priority(own) <= self.priority(best)
+                || has_started_here && self.keeps_session(flow, own, best)))
+        .then_some(own)
+    }
+
+    fn priority(&self, hop: &NextHop) -> Option<u8> {
+        self.declared(hop).map(|uplink| uplink.priority)
+    }
+
     /// Applies `keep_sessions`. It concerns only a failback, so a lossy primary line keeps all its sessions.
     fn keeps_session(&self, flow: &Flow<'_>, own: &NextHop, best: &NextHop) -> bool {
         let (Some(own), Some(best)) = (self.declared(own), self.declared(best)) else { return true };
@@ -106,5 +165,13 @@ impl PathSelector<'_> {
     fn has_lost_interface(&self, flow: &Flow<'_>, best: &NextHop) -> bool {
         let best_interface = self.routes.usable_port(best).map(port_tag);
         flow.was_offered && flow.pinned_tags().is_some_and(|[interface, _]| best_interface != Some(interface))
+    }
+}
+
+/// Returns true for an address that no provider can reach (RFC 1918, RFC 4193).
+fn is_private(address: Addr) -> bool {
+    match address.to_ip() {
+        IpAddr::V4(v4) => v4.is_private(),
+        IpAddr::V6(v6) => v6.is_unique_local(),
     }
 }

@@ -43,6 +43,7 @@ impl PathFollower<'_> {
             self.move_session(slot, route.path, direction.opposite(), route.new_zone);
         }
         if route.is_pinned {
+            self.sessions.uplink_entry_mut(slot).set_had_specific_route(route.is_specific);
             self.sessions.uplink_entry_mut(slot).mark_offered();
         }
         if route.rule == PathRule::NotKept || self.sessions.uplink_entry(slot).is_marked_lost() {
@@ -111,6 +112,17 @@ impl PathFollower<'_> {
         {
             self.sessions.uplink_entry_mut(slot).mark_offered();
         }
+        // Only an untranslated session that another uplink could translate needs the lookup.
+        if path.scopes[Direction::Reply] == RouteScope::Default
+            && self
+                .nat
+                .nat_rules()
+                .is_some_and(|nat| nat.has_prefix_nat() || self.sessions.hot(slot).low_addr.is_v4())
+            && self.nat.public_source(self.sessions, slot, Direction::Original).is_none()
+        {
+            let is_specific: bool = self.router().current_route(slot, Direction::Original).is_specific;
+            self.sessions.uplink_entry_mut(slot).set_had_specific_route(is_specific);
+        }
     }
 
     /// Merges the path and the zones from a peer's record. Returns true if the session has changed.
@@ -146,6 +158,13 @@ impl PathFollower<'_> {
             self.settings().apply_policy_to_replica(slot);
         }
         true
+    }
+
+    /// Returns true if a stall still ends the session, and otherwise stops the watch. Its first reply may have come since.
+    pub(in crate::engine) fn confirm_stall(&mut self, slot: SlotId) -> bool {
+        let rule: PathRule = self.router().current_route(slot, Direction::Original).rule;
+        self.update_stall_watch(slot, Direction::Original, rule);
+        rule == PathRule::StaysWhileWorking
     }
 
     /// Starts or stops the watch for a stall, after `rule` has applied to a packet in `direction`.

@@ -26,6 +26,8 @@ const DAEMON_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// An uplink's service has failed if it has no default route for this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same after a restart for a silent line, which has discarded the lease. The other node would probably get none either.
+const CONNECT_TIMEOUT_AFTER_SILENCE: Duration = Duration::from_secs(600);
 
 /// The state in which a run ends, with its reason.
 type Outcome = (ServiceState, String);
@@ -139,6 +141,7 @@ impl Follower<'_> {
 
     async fn keep_running(&self, child: &mut Option<ProcessGroup>) -> Outcome {
         let (program, mut backoff) = (&self.config.command[0], RestartBackoff::new(Instant::now()));
+        let mut connect_timeout: Duration = CONNECT_TIMEOUT;
         loop {
             let started: &mut ProcessGroup = match self.start().await {
                 Ok(started) => child.insert(started),
@@ -146,7 +149,7 @@ impl Follower<'_> {
             };
             let monitor = async {
                 if self.is_uplink {
-                    self.monitor_uplink(&mut backoff).await
+                    self.monitor_uplink(&mut backoff, connect_timeout).await
                 } else {
                     Ok(self.monitor_check(&mut backoff).await)
                 }
@@ -163,6 +166,7 @@ impl Follower<'_> {
             };
             drop(writeln!(std::io::stderr(), "restarting {program}, because {reason}"));
             self.stop(child).await;
+            connect_timeout = CONNECT_TIMEOUT_AFTER_SILENCE;
         }
     }
 
@@ -219,13 +223,17 @@ impl Follower<'_> {
     }
 
     /// Returns the reason for a restart, unless the service fails.
-    async fn monitor_uplink(&self, backoff: &mut RestartBackoff) -> Result<String, Outcome> {
-        let (mut connected_at, mut known_addresses) = (Instant::now(), Vec::new());
+    async fn monitor_uplink(
+        &self,
+        backoff: &mut RestartBackoff,
+        connect_timeout: Duration,
+    ) -> Result<String, Outcome> {
+        let (mut deadline, mut known_addresses) = (Instant::now() + connect_timeout, Vec::new());
         loop {
             let has_route: bool =
                 self.namespace.ip("route show default type unicast").await.is_ok_and(|it| !it.is_empty());
             if has_route {
-                connected_at = Instant::now();
+                deadline = Instant::now() + CONNECT_TIMEOUT;
                 self.set_state(ServiceState::Running, String::new());
                 let addresses = uplink::public_addresses(self.namespace).await;
                 if known_addresses.iter().any(|it| !addresses.contains(it))
@@ -237,7 +245,7 @@ impl Follower<'_> {
                     ));
                 }
                 known_addresses = addresses;
-            } else if connected_at.elapsed() >= CONNECT_TIMEOUT {
+            } else if Instant::now() >= deadline {
                 return Err((ServiceState::Failed, tidegate_api::NO_ROUTE_FROM_PROVIDER.to_owned()));
             }
             // Without a route, the client is still trying by itself.

@@ -1,11 +1,12 @@
-//! Summarises this node's main routing table for its peers.
+//! Summarises this node's routing tables for its peers.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_api::{NodeReadiness, PortReadiness, UplinkRoute, UplinkState, UplinkStatus, ZoneRoute};
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::route::{NextHop, Route};
+use tidegate_dataplane::route::{NextHop, Route, RouteTable};
+use tidegate_health::report::RuleTable;
 use tidegate_health::routes::MAX_COMPARED_ROUTES;
 use tidegate_netlink::ForwardingState;
 
@@ -58,7 +59,19 @@ pub(super) fn route_report(
             );
         }
     }
+    let mut routes_left: usize = MAX_COMPARED_ROUTES;
+    let mut summarise = |table: &RouteTable| -> RuleTable {
+        routes_left = routes_left.checked_sub(table.len())?;
+        let mut routes: BTreeSet<ZoneRoute> = BTreeSet::new();
+        for prefix in table.prefixes().iter() {
+            if let Some(Route::Via(hops)) = table.get(prefix) {
+                routes.extend(hops.iter().filter_map(|hop| zone_route(prefix, hop)));
+            }
+        }
+        Some(routes)
+    };
     NodeReadiness {
+        rule_tables: forwarding.routes.transit_tables().map(|(id, table)| (id, summarise(table))).collect(),
         ports: ports
             .iter()
             .map(|port| PortReadiness {

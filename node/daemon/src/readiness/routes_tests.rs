@@ -4,7 +4,7 @@ use tidegate_api::ReadinessIssue;
 use tidegate_config::{InterfaceSelector, PartialChecksumsConfig};
 use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::route::RouteDetails;
-use tidegate_dataplane::route::{BackupHop, PortId, PortInfo};
+use tidegate_dataplane::route::{BackupHop, PortId, PortInfo, RoutingAction, RoutingRule, TableId};
 use tidegate_health::routes::{SpecificRouteHistory, missing_default_routes};
 
 const DEFAULT: &str = "0.0.0.0/0";
@@ -175,4 +175,29 @@ fn blocking_ipsec_default_counts_as_missing_route() {
         forwarding.ipsec_policies = IpsecPolicies::new(Vec::new(), vec![IpsecDirection::Forward]);
     });
     assert_eq!(missing_default_routes(&blocked, &with_uplinks(&["wan1"])).len(), 1);
+}
+
+#[test]
+fn lost_route_counts_only_in_table_for_transit() {
+    for (table, is_selected, count) in [(100, true, 1), (100, false, 0), (7410, true, 0)] {
+        let complete = report(|forwarding| {
+            let (routes, prefix) = (&mut forwarding.routes, DEFAULT.parse().unwrap());
+            (routes.other_tables, routes.other_table_ids) = (vec![RouteTable::default()], vec![table]);
+            routes.other_tables[0].insert(prefix, Route::Via(vec![hop("lan", 9)]));
+            let lookup = RoutingAction::Lookup { table: TableId(1), suppress_prefix_len: None };
+            routes.rules.extend(is_selected.then(|| RoutingRule::match_all(prefix, lookup)));
+        });
+        let (empty, mut history) = (report(|_| ()), SpecificRouteHistory::default());
+        assert!(history.lost_rule_routes(&empty, &complete).is_empty(), "the node never had the route");
+        history.record(&complete);
+        let names = |local, peer| {
+            history
+                .lost_rule_routes(local, peer)
+                .iter()
+                .filter_map(ReadinessIssue::accept_command_argument)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(names(&empty, &complete), vec!["way:lan"; count]);
+        assert!(names(&empty, &empty).is_empty() && names(&complete, &complete).is_empty());
+    }
 }

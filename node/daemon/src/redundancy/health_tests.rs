@@ -179,6 +179,7 @@ fn down_port_reports_actual_cause() {
             oper_up,
             is_vlan: false,
             in_vrf: false,
+            alternative_names: Vec::new(),
         })
     };
     let cases = [

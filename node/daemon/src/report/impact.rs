@@ -76,6 +76,14 @@ fn member_loss_impact(
     } else {
         problems.extend(group_failover_problems(&targets));
     }
+    // This issue moves no group, so an active node can have it too.
+    if lost_member.role == MemberRole::Node && targets.is_empty() && !groups.groups.is_empty() {
+        problems.extend(others().filter_map(|it| {
+            let mut issues = nodes.new_issues_after_failover(it.node_id, lost_member.node_id);
+            issues.retain(|issue| matches!(issue, ReadinessIssue::NoRuleRoute { .. }));
+            Some(format!("node {} would remain but {}", it.node, describe_unreadiness(&issues)?))
+        }));
+    }
     let is_cut_off =
         |it: &&MemberStatus| nodes.failed_links.contains(&(lost_member.node_id as u16, it.node_id as u16));
     problems.extend(others().filter(is_cut_off).map(|it| {

@@ -220,8 +220,8 @@ impl UplinkProbe {
             index,
             weight: self.settings.weight,
             is_selected,
-            is_down: self.monitor.effective_health().is_down()
-                || self.service_outage_ticks >= SERVICE_OUTAGE_TICKS_MAX,
+            is_recovering: self.monitor.effective_health() == UplinkHealth::Recovering,
+            has_failed: self.monitor.has_failed() || self.service_outage_ticks >= SERVICE_OUTAGE_TICKS_MAX,
             source: kernel.own_address_near(port.id, hop.gateway).map(|it| it.addr()),
             needs_onlink: !port.addresses.iter().any(|subnet| subnet.contains(&hop.gateway)),
         })

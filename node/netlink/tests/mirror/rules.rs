@@ -6,7 +6,11 @@ use super::*;
 /// `a0` is the uplink, `a1` is the LAN, and `a2` is no port. Table 100 has a second provider, and table 101 leads
 /// to `a2`. Each case has its rules, the gateway of the LAN's web traffic, and whether the last rule is reported
 /// for the whole network, for some traffic, or not at all.
-const CASES: [(&str, Option<&str>, Option<bool>); 20] = [
+const CASES: [(&str, Option<&str>, Option<bool>); 24] = [
+    ("iif enp0s18 lookup 100", Some("10.9.0.6"), None),
+    ("not iif enp0s18 lookup 100", Some("10.9.0.5"), None),
+    ("tun_id 5 lookup 100", Some("10.9.0.5"), None),
+    ("not tun_id 5 prohibit", None, Some(true)),
     ("fwmark 2 lookup main;lookup 101", None, Some(true)),
     ("ipproto tcp dport 25 lookup 100", Some("10.9.0.5"), None),
     ("ipproto tcp dport 80 lookup 100", Some("10.9.0.6"), None),
@@ -45,6 +49,11 @@ fn rules_that_drop_traffic_are_named() {
             "10.5.0.0/16 via 10.9.1.5",
         ]
         .map(|it| format!("route add {it}")),
+    );
+    // The rule stays detached, because it is older than the name.
+    lab.ip_batch(
+        ["rule add pref 50 iif late prohibit", "link property add dev a1 altname enp0s18 altname late"]
+            .map(String::from),
     );
     let web = RouteKey {
         protocol: 6,

@@ -47,6 +47,21 @@ fn untranslated_session_follows_its_replies_and_then_the_routes() {
 }
 
 #[test]
+fn first_reply_on_peer_keeps_call_on_backup() {
+    let mut site = Site::pair(TwoZones, &(uplink_tables("all") + GROUP_NAT));
+    prefer(&mut site, [ProviderB, ProviderA]);
+    let call = site.start(Lan, outbound(V4, proto::UDP, 4000));
+    prefer(&mut site, [ProviderA, ProviderB]);
+    for _ in 0..6 {
+        assert_eq!(site.request(&call), Ok((ProviderB, call.received)));
+        site.switch_over_to(2);
+        site.reply(&call).unwrap();
+        site.switch_over_to(1);
+        site.wait_ms(1_000);
+    }
+}
+
+#[test]
 fn change_of_scope_does_not_unpin() {
     let mut site = Site::pair(TwoZones, NO_NAT);
     site.install_snapshot(1, |builder| {

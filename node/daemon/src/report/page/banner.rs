@@ -36,7 +36,9 @@ pub(super) fn causes(status: &Status) -> Vec<String> {
     let is_consequence = |reason: &str| match code_of(reason) {
         Some("member_disconnected") => down.iter().any(|member| reason.starts_with(&format!("{member} "))),
         Some("no_carrier" | "uplink_down") => down.iter().any(|port| reason.contains(&format!(": {port} "))),
-        Some("no_route" | "no_way") => down.iter().any(|subject| subject.starts_with("port ")),
+        Some("no_route" | "no_rule_route" | "no_way") => {
+            down.iter().any(|subject| subject.starts_with("port "))
+        }
         _ => false,
     };
     reasons.iter().filter(|reason| !is_consequence(reason)).cloned().collect()

@@ -157,7 +157,7 @@ impl World {
     }
 
     fn install_routes(&mut self) {
-        let (plan, health, selected) = (self.plan, self.health, self.selected(self.health));
+        let (plan, selected) = (self.plan, self.selected(self.health));
         let is_unplugged = |line: &Neighbour| self.fault_on(*line) == Some(Fault::NoCarrier);
         let (unplugged, plugged): (Vec<_>, Vec<_>) = PROVIDERS.into_iter().partition(is_unplugged);
         self.site.down_port = unplugged.first().map(|it| it.port());
@@ -174,10 +174,10 @@ impl World {
                         );
                     }
                 }
-                for (line, health) in
-                    PROVIDERS.into_iter().zip(health).filter(|_| plan.keep_sessions.is_some())
+                for (line, monitor) in
+                    PROVIDERS.into_iter().zip(&self.monitors).filter(|_| plan.keep_sessions.is_some())
                 {
-                    network::declare_uplinks(builder, &[line], !health.is_down());
+                    network::declare_uplinks(builder, &[line], !monitor.has_failed());
                 }
             });
         }
