@@ -130,6 +130,9 @@ struct ChaosArgs {
     /// Start each round with the server's packets passing through the standby
     #[arg(long)]
     asymmetric: bool,
+    /// Give the group `balance`, with the client on one node and the server on the other
+    #[arg(long, conflicts_with_all = ["asymmetric", "soak", "ecmp"])]
+    balance: bool,
     /// Use both hooks, report memory and file descriptors, and give the pair two uplinks, WireGuard and more
     #[arg(long, conflicts_with = "asymmetric")]
     soak: bool,
@@ -368,6 +371,7 @@ impl ChaosArgs {
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
             is_asymmetric: self.asymmetric,
+            is_balanced: self.balance,
             is_soak: self.soak,
             ecmp: self.ecmp,
             duration: Duration::from_secs(60 * self.minutes),

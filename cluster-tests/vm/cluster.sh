@@ -35,10 +35,12 @@ launch() {
   ip netns exec ${netns[$1]} tidegate run --config /run/node$1.toml >>/run/node$1.log 2>&1 &
   daemons[$1]=$!
 }
-# [SETTINGS]: connects the nodes, starts them with these lines in node.toml, and forms a cluster with /run/policy.toml.
+# [SETTINGS [REWIRE]]: connects the nodes, runs the function REWIRE, starts the nodes with these lines in node.toml, and
+# forms a cluster with /run/policy.toml.
 start_pair() {
   local n
   connect_pair
+  "${2:-true}"
   # An emulated machine can stall for seconds, so a node is declared dead only after five.
   printf '[replication]\nheartbeat_interval_ms = 200\nheartbeat_misses = 25\n' >>/run/policy.toml
   for n in 1 2; do

@@ -36,6 +36,7 @@ VM_CPUS=4 VM_NICS=$drivers run latest drivers.sh native native tc native
 VM_NICS="igb igb virtio:2,disable-legacy=on,iommu_platform=on e1000e" run latest zero-copy.sh
 VM_NICS="igb virtio:4,ctrl_guest_offloads=off virtio:4" run stock modes.sh
 VM_NICS="virtio:2 virtio:2 virtio:2 virtio:2" run stock pair.sh
+VM_NICS="virtio virtio virtio virtio" run stock balance.sh
 run stock wireguard.sh
 run stock namespace.sh ipsec
 run stock namespace.sh pppoe

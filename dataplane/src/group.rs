@@ -9,12 +9,17 @@
 //! In the other direction, engines probe the network segments for a group's addresses on request, and record
 //! here what they observe.
 
+mod sharing;
+
+pub use sharing::{HostSharing, SharedHosts, SharingNodes};
+
 use crate::addr::{Addr, Mac};
 use crate::route::PortId;
 use crate::time::Now;
 use ipnet::Ipv6Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 pub use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, SERVICE_ENDPOINTS_MAX, ServiceEndpoint};
 
@@ -50,6 +55,8 @@ pub struct VirtualAddresses {
     pub addresses: Vec<VirtualAddress>,
     /// The interfaces on which router advertisements are sent.
     pub router_adverts: Vec<RouterAdvertConfig>,
+    /// The interfaces whose hosts are spread over the nodes, each with the group that balances it.
+    pub balanced_ports: BTreeMap<PortId, GroupId>,
 }
 
 /// `ff02::2`, the destination of router solicitations.
@@ -66,7 +73,7 @@ impl VirtualAddresses {
         let addresses = entries.filter_map(|(group, (name, address))| {
             Some(VirtualAddress { group, port: port_named(name)?, address: (*address).into() })
         });
-        VirtualAddresses { addresses: addresses.collect(), router_adverts: Vec::new() }
+        VirtualAddresses { addresses: addresses.collect(), ..VirtualAddresses::default() }
     }
 
     /// Returns, per interface, the destination addresses whose packets must reach the workers: the virtual
@@ -144,6 +151,8 @@ pub struct ActiveGroups {
     /// Expiry time of the lease, which the failover thread renews while it runs. From then on, the engines
     /// answer for no virtual address.
     lease_expiry_ms: AtomicU64,
+    /// Allocated on first use.
+    shared_hosts_by_group: [OnceLock<Box<SharedHosts>>; 256],
 }
 
 impl Default for ActiveGroups {
@@ -157,6 +166,7 @@ impl Default for ActiveGroups {
             activation_number_by_group: [const { AtomicU32::new(0) }; 256],
             active_peer_by_group: [const { AtomicU16::new(0) }; 256],
             lease_expiry_ms: AtomicU64::new(0),
+            shared_hosts_by_group: [const { OnceLock::new() }; 256],
         }
     }
 }
@@ -202,6 +212,15 @@ impl ActiveGroups {
 
     pub(crate) fn active_peer(&self, group: GroupId) -> Option<u16> {
         Some(self.active_peer_by_group[usize::from(group.0)].load(Ordering::Acquire)).filter(|id| *id != 0)
+    }
+
+    pub fn shared_hosts(&self, group: GroupId) -> &SharedHosts {
+        self.shared_hosts_by_group[usize::from(group.0)].get_or_init(Box::default)
+    }
+
+    /// Returns true if this node is a standby that carries some of the group's hosts.
+    pub(crate) fn is_sharing(&self, group: GroupId, now: Now) -> bool {
+        self.shared_hosts(group).invites_as().is_some() && self.is_lease_valid(now)
     }
 
     /// Sets the lease: the engines may answer for this node's active groups until `until`.
@@ -289,7 +308,7 @@ impl ActiveGroups {
     /// that heartbeats from peers are arriving.
     fn check_or_learn_peer_mac(&self, mac: Mac, may_learn: bool) -> bool {
         let may_learn = may_learn && self.peers_reachable.load(Ordering::Acquire);
-        let packed_mac = mac.0.iter().fold(0, |packed_mac, byte| packed_mac << 8 | u64::from(*byte));
+        let packed_mac = sharing::pack(mac);
         let mut is_any_known = false;
         for slot in &self.peer_macs {
             match slot.load(Ordering::Acquire) {
@@ -369,6 +388,7 @@ mod tests {
                 virtual_address(1, "10.2.0.1"),
                 virtual_address(0, "10.1.0.1"),
             ],
+            balanced_ports: Default::default(),
             router_adverts: vec![RouterAdvertConfig {
                 group,
                 port: PortId(0),

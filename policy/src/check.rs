@@ -250,6 +250,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     services::check_source_prefix_limit(&file, r);
     if !r.has_errors() {
         nat::check_source_nat(&file, &source_nat_offsets, r);
+        crate::parse::balance::check_balance(&root, &file, r);
     }
     file
 }

@@ -17,6 +17,7 @@
 //! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. Replication: the uplink in session records; resets of a WireGuard peer's handshake timestamp. |
 //! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
 //! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
+//! | 10 | `balance` in `[[group]]`. Heartbeats: the sharing state in group advertisements. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -49,7 +50,7 @@ impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
     /// The newest format that this release supports. It can also read all earlier formats.
-    pub const NEWEST: Format = Format(9);
+    pub const NEWEST: Format = Format(10);
     /// The format from which a cluster applies fair share.
     pub const FIRST_WITH_FAIR_SHARE: Format = Format(7);
     /// The format from which session records carry the session's uplink.

@@ -1,5 +1,6 @@
 //! The benchmarks, their baselines and their shared report.
 
+pub mod balance;
 pub mod bulk_tcp;
 pub mod connect_rate;
 pub mod connections;
@@ -46,7 +47,7 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 26] = [
+pub const BENCHMARKS: [(&str, BenchFn); 27] = [
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
@@ -72,6 +73,7 @@ pub const BENCHMARKS: [(&str, BenchFn); 26] = [
     (first_sync::NAME, first_sync::run),
     (takeover::NAME, takeover::run),
     (failover::NAME, failover::run),
+    (balance::NAME, balance::run),
     (forwarding::NAME, forwarding::run),
     (tunnels::wireguard::NAME, tunnels::wireguard::run),
     (tunnels::wireguard_failover::NAME, tunnels::wireguard_failover::run),

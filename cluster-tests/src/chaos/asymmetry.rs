@@ -22,7 +22,11 @@ pub(super) fn split_directions(cluster: &ChaosCluster, stop: &StopFlag) -> Resul
     {
         cluster.lab.server().ip(&format!("route replace {prefix} via {gateway}"))?;
     }
-    for member in [standby, 3 - standby].map(|number| cluster.lab.member(number)) {
+    wait_until_both_forward(cluster, stop)
+}
+
+pub(super) fn wait_until_both_forward(cluster: &ChaosCluster, stop: &StopFlag) -> Result<(), LabError> {
+    for member in [1, 2].map(|number| cluster.lab.member(number)) {
         let packets = || {
             Ok::<f64, LabError>(member.metrics()?.sum("tidegate_express_packets_total", &[]).unwrap_or(0.0))
         };

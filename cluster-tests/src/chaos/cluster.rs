@@ -5,11 +5,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
+use super::ChaosOptions;
 use super::schedule::Role;
 use super::soak::{SoakFeatures, wait_for_virtual_service};
 use super::traffic::ChaosTraffic;
 use crate::LabError;
-use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS, http_get};
+use crate::lab::{
+    BALANCE_TOML, DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS,
+    assign_to_node, http_get,
+};
 use crate::sys::StopFlag;
 use crate::sys::deadline::{Deadline, check_failed};
 
@@ -30,6 +34,7 @@ const FORBIDDEN_LOG_MESSAGES: [&str; 5] = [
 /// The cluster under test. It is healthy when `start` returns.
 pub(super) struct ChaosCluster {
     pub(super) traffic: ChaosTraffic,
+    pub(super) is_balanced: bool,
     soak: Option<SoakFeatures>,
     policy: String,
     /// SHA-256 of the last acknowledged policy, or `None` if the outcome of the last apply is unknown.
@@ -57,10 +62,12 @@ impl Roles {
 }
 
 impl ChaosCluster {
-    pub(super) fn start(name: &str, is_soak: bool, stop: &StopFlag) -> Result<ChaosCluster, LabError> {
+    pub(super) fn start(options: &ChaosOptions, stop: &StopFlag) -> Result<ChaosCluster, LabError> {
+        let &ChaosOptions { lab_name: ref name, is_soak, is_balanced, .. } = options;
+        let balance: &str = if is_balanced { BALANCE_TOML } else { "" };
         let mut soak: Option<SoakFeatures> = is_soak.then(|| SoakFeatures::new(name)).transpose()?;
         let mut policy: String =
-            format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{NAT_POLICY_TOML}");
+            format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{balance}{NAT_POLICY_TOML}");
         let spec = LabSpec {
             policy: Some(policy.clone()),
             has_mixed_hooks: is_soak,
@@ -79,10 +86,15 @@ impl ChaosCluster {
         if let Some(soak) = &mut soak {
             policy = soak.install(&lab, &policy, stop)?;
         }
+        if is_balanced {
+            assign_to_node(&lab.client(), 1)?;
+            assign_to_node(&lab.server(), 2)?;
+        }
         let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab)?;
         soak.iter_mut().try_for_each(|soak| soak.start_traffic(&lab, &mut traffic, stop))?;
         let cluster: ChaosCluster = ChaosCluster {
             traffic,
+            is_balanced,
             soak,
             expected_policy_sha256: Mutex::new(Some(sha256(&policy))),
             policy,

@@ -61,6 +61,8 @@ pub struct ChaosOptions {
     pub duration: Duration,
     /// True if each round starts with the two directions on different nodes.
     pub is_asymmetric: bool,
+    /// True if the group has `balance`.
+    pub is_balanced: bool,
     /// Uses both hooks and, in the pair, all features at once. Reports the resources after each round.
     pub is_soak: bool,
     /// Replaces the pair with three ECMP nodes that run this routing daemon.
@@ -83,7 +85,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         let (cluster, mut lists): (ChaosCluster, ListChecks) = match reusable_cluster.take() {
             Some(reused) => reused,
             None => {
-                let cluster: ChaosCluster = ChaosCluster::start(&options.lab_name, options.is_soak, stop)?;
+                let cluster: ChaosCluster = ChaosCluster::start(options, stop)?;
                 let lists: ListChecks = ListChecks::start(&cluster, stop)?;
                 (cluster, lists)
             }
@@ -120,6 +122,8 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
                 println!("{} holds all logs and states", evidence_dir.display());
                 let flag: &str = if options.is_asymmetric {
                     " --asymmetric"
+                } else if options.is_balanced {
+                    " --balance"
                 } else if options.is_soak {
                     " --soak"
                 } else {
@@ -153,6 +157,9 @@ fn run_round(
     is_asymmetric: bool,
     stop: &StopFlag,
 ) -> Result<String, LabError> {
+    if cluster.is_balanced {
+        asymmetry::wait_until_both_forward(cluster, stop)?;
+    }
     cluster.traffic.reset_stats();
     if is_asymmetric {
         asymmetry::split_directions(cluster, stop)?;
@@ -183,8 +190,9 @@ fn run_round(
                 format!("{flow} stood still for {gap:.1?}, and this machine for {machine_stall:.1?} at most");
             return Err(check_failed(message));
         }
-        if let Some(failures) =
-            failures.as_ref().filter(|_| !event.fault.may_break_new_connections(is_asymmetric))
+        if let Some(failures) = failures
+            .as_ref()
+            .filter(|_| !event.fault.may_break_new_connections(is_asymmetric || cluster.is_balanced))
         {
             return Err(check_failed(format!("new connections failed: {failures}")));
         }

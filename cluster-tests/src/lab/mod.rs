@@ -9,6 +9,7 @@ mod directory;
 mod files;
 mod gateways;
 mod groups;
+mod lan;
 pub mod link;
 mod member;
 mod observe;
@@ -30,6 +31,7 @@ pub use gateways::LabLink;
 pub use gateways::VIRTUAL_HOP;
 pub use gateways::{Gateway, VirtualGateways, has_groups};
 pub use groups::MemberGroupView;
+pub use lan::{BALANCE_TOML, Lan, assign_to_node};
 pub use member::LabMember;
 pub use observe::ScrapedMetrics;
 pub use plan::{

@@ -195,8 +195,13 @@ impl Lab {
     /// Attaches a new host to the client's segment. `number` is the host part of its addresses and must be at
     /// least 20.
     pub fn add_vpn_client_host(&self, name: &str, number: u8) -> Result<VpnClientHost, LabError> {
+        self.add_host("outside", name, number)
+    }
+
+    pub(super) fn add_host(&self, segment: &str, name: &str, number: u8) -> Result<VpnClientHost, LabError> {
+        let subnet: u8 = if segment == "outside" { 1 } else { 2 };
         let (switch, netns) =
-            (self.segment("outside")?, Netns::new(extra_host_netns_name(self.client().name(), name)));
+            (self.segment(segment)?, Netns::new(extra_host_netns_name(self.client().name(), name)));
         netns.create()?;
         let host = VpnClientHost(netns);
         let netns = host.netns();
@@ -204,8 +209,8 @@ impl Lab {
         netns.set_sysctl("net/ipv6/conf/default/accept_dad", "0")?;
         switch.ip(&format!("link add {name} type veth peer name eth0 netns {}", netns.name()))?;
         switch.ip(&format!("link set {name} master br0 up"))?;
-        netns.ip(&format!("address add 10.81.1.{number}/24 dev eth0"))?;
-        netns.ip(&format!("address add fd81:1::{number}/64 dev eth0 nodad"))?;
+        netns.ip(&format!("address add 10.81.{subnet}.{number}/24 dev eth0"))?;
+        netns.ip(&format!("address add fd81:{subnet}::{number}/64 dev eth0 nodad"))?;
         netns.ip("link set eth0 up")?;
         Ok(host)
     }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use tidegate_dataplane::packet::OnLinkControlMessage;
 
 use super::{PacketSocket, TrafficThreads};
 use crate::LabError;
@@ -168,7 +169,11 @@ impl Observations {
         if mac == PROBE_MAC {
             return;
         }
-        if let Some(address) = claimed_address(&packet) {
+        // A sharing standby invites single hosts and answers their refreshes, but never a broadcast request.
+        let is_invitation: bool =
+            OnLinkControlMessage::parse(frame).is_some_and(|it| it.is_gratuitous(frame));
+        let is_from_active_node: bool = frame[0] & 1 != 0 || frame.starts_with(&PROBE_MAC) && !is_invitation;
+        if let Some(address) = claimed_address(&packet).filter(|_| is_from_active_node) {
             self.record_claim(address, mac, now);
         }
         if let Some((from, to)) = reset_endpoints(&packet) {

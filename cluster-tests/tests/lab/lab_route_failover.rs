@@ -91,6 +91,7 @@ fn lost_provider_moves_the_group_once() {
 #[lab_test(repeat_after_stall)]
 fn active_active_recipe_returns_after_failure() {
     let page = include_str!("../../../docs/operating/active-active.md");
+    let (_, page) = page.split_once("## Two redundancy groups").unwrap();
     let start = page.find("[[group]]\nid = 1").unwrap();
     let (tables, _) = page[start..].split_once("\n```").unwrap();
     let groups = tables

@@ -10,6 +10,7 @@ mod common;
 
 mod ageing;
 mod automation;
+mod balance;
 mod blocks;
 mod capture;
 mod cluster_atomic;

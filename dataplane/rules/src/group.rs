@@ -9,6 +9,9 @@ pub const GROUPS_MAX: usize = 32;
 /// Maximum number of virtual addresses in a policy.
 pub const GROUP_ADDRESSES_MAX: usize = 256;
 
+/// Maximum number of a group's addresses on an interface that it balances.
+pub const BALANCED_ADDRESSES_MAX: usize = 16;
+
 /// The number of a redundancy group in the policy, from 1 to 255.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct GroupId(pub u8);
@@ -34,6 +37,8 @@ pub struct RedundancyGroup {
     pub monitors: Vec<HealthMonitor>,
     /// If true, router advertisements announce the group's link-local addresses as gateways.
     pub sends_router_adverts: bool,
+    /// The interfaces whose hosts are spread over the nodes.
+    pub balanced_ports: Vec<Arc<str>>,
 }
 
 /// A health check of a redundancy group.
@@ -55,6 +60,10 @@ impl RedundancyGroup {
         self.monitors
             .iter()
             .filter_map(|it| if let HealthMonitor::Service(name) = it { Some(&**name) } else { None })
+    }
+
+    pub fn address_count_on(&self, port: &str) -> usize {
+        self.virtual_addresses.iter().filter(|(name, _)| **name == *port).count()
     }
 
     /// Returns the priority of the named node.

@@ -59,7 +59,10 @@ pub use gateway::{
     AuthGroup, CertificateId, CertificateIssuer, GatewayListenConfig, GatewaySettings, GatewayUser,
     RadiusServer, TUNNEL_ZONE,
 };
-pub use group::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
+pub use group::{
+    BALANCED_ADDRESSES_MAX, GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, HealthMonitor, PRIORITY_DEFAULT,
+    RedundancyGroup,
+};
 pub use idle_timeout::{PROTOCOLS_WITH_PORTS, port_ttl_precedence_key};
 pub use intervals::{RangesByFamily, ranges_by_family};
 pub use limits::{LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, SessionRate};

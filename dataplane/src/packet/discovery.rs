@@ -66,6 +66,19 @@ impl OnLinkControlMessage {
             _ => None,
         }
     }
+
+    /// Returns true if this message, which was parsed from `frame`, is an unsolicited announcement.
+    pub fn is_gratuitous(&self, frame: &[u8]) -> bool {
+        let packet: &[u8] = &frame[ethernet::HEADER_LEN..];
+        match *self {
+            Self::AddressRequest { target, requester } => requester.address == Some(target),
+            Self::AddressReply { .. } if packet.starts_with(&ARP_FIXED_HEADER) => {
+                packet[14..18] == packet[24..28]
+            }
+            Self::AddressReply { .. } => packet[24] == 0xff,
+            Self::RouterSolicitation { .. } | Self::Ping { .. } => false,
+        }
+    }
 }
 
 fn parse_arp(packet: &[u8]) -> Option<OnLinkControlMessage> {

@@ -13,11 +13,17 @@ use crate::addr::{Addr, Mac, Tuple, proto};
 /// saturates at 0.
 #[inline]
 pub fn prepare_for_next_hop(frame: &mut [u8], packet: &Packet, src: Mac, dst: Mac) {
+    decrement_ttl(frame, packet);
+    prepare_for_relay(frame, packet, src, dst);
+}
+
+/// Like [`prepare_for_next_hop`], but keeps the TTL, because the packet stays on its link.
+#[inline]
+pub fn prepare_for_relay(frame: &mut [u8], packet: &Packet, src: Mac, dst: Mac) {
     if let Some(macs) = frame.first_chunk_mut::<12>() {
         macs[..6].copy_from_slice(&dst.0);
         macs[6..].copy_from_slice(&src.0);
     }
-    decrement_ttl(frame, packet);
     complete_offloaded_checksum(frame, packet, usize::from(packet.l4_offset));
 }
 

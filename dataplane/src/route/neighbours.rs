@@ -83,6 +83,17 @@ impl NeighbourTable {
         self.0.iter().flatten().flat_map(|bucket| bucket.adjacencies()).map(|((key, _), it)| (key, &it.mac))
     }
 
+    pub(super) fn next_from(&self, cursor: usize) -> Option<(PortId, Mac, usize)> {
+        let (first_bucket, first_position) = (cursor / (BUCKET_LEN_MAX + 1), cursor % (BUCKET_LEN_MAX + 1));
+        (first_bucket.max(1)..BUCKETS).find_map(|bucket| {
+            let skipped: usize = if bucket == first_bucket { first_position } else { 0 };
+            self.0[bucket].as_ref()?.entries.iter().enumerate().skip(skipped).find_map(|(position, entry)| {
+                let Adjacency { port, mac, .. } = entry.as_ref()?.adjacency;
+                Some((port, mac, bucket * (BUCKET_LEN_MAX + 1) + position + 1))
+            })
+        })
+    }
+
     /// Stores the MAC address of a neighbour. `None` removes the neighbour.
     pub fn set(&mut self, neighbour: NeighbourKey, mac: Option<Mac>) {
         self.set_adjacency(

@@ -273,6 +273,9 @@ pub struct DrillNodeState {
     /// The redundancy groups for which this node is active.
     #[serde(rename = "holds")]
     pub active_groups: Vec<u8>,
+    /// True if this node is a standby of a group with `balance`, so that it may carry hosts during the drill.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_share: bool,
     /// The groups in `active_groups` that an operator moved to this node.
     #[serde(rename = "held_by_hand")]
     pub manually_moved_groups: Vec<u8>,

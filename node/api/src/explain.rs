@@ -77,7 +77,7 @@ pub struct Explanation {
 /// One step in the processing of a packet.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainStep {
-    /// The type of step: `addresses`, `block`, `comes_in`, `translation`, `path`, `route`, `sender`, `services`,
+    /// The type of step: `addresses`, `balance`, `block`, `comes_in`, `translation`, `path`, `route`, `sender`, `services`,
     /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `uplink`, `table`, `limit`, `leaves_as` or
     /// `policy`. The explanation of a single host also uses `zone`.
     #[serde(rename = "about")]

@@ -48,6 +48,9 @@ pub struct GroupDetails {
     /// tie, or this node is active for a group without quorum.
     #[serde(rename = "doubt")]
     pub split_brain_possible: bool,
+    /// The ports whose hosts are spread over the nodes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub balance: Vec<String>,
     /// Each node's role in the group.
     pub nodes: Vec<GroupNode>,
 }
@@ -77,6 +80,12 @@ pub struct GroupNode {
     /// The entries of `problems` in structured form, each with a stable `code`.
     #[serde(rename = "lacks", default, skip_serializing_if = "Vec::is_empty")]
     pub readiness_issues: Vec<super::ReadinessIssue>,
+    /// True for a standby that carries a share of the hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sharing: bool,
+    /// The reason why a standby of a group with `balance` carries no hosts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub not_sharing_reason: Option<String>,
     /// The node's place in the election. It is known only within the daemon.
     #[serde(skip)]
     pub election_place: Option<tidegate_sync::groups::ElectionPlace>,

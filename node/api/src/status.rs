@@ -111,6 +111,9 @@ pub struct GroupSummary {
     /// Name of the node that would take over next; null: no node could.
     #[serde(rename = "standby")]
     pub standby_node: Option<String>,
+    /// Names of the standbys that carry a share of the hosts. A witness omits them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sharing: Vec<String>,
 }
 
 /// Session table usage, in sessions.

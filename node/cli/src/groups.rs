@@ -113,6 +113,14 @@ fn print_group(list: GroupList, id: u8, output: OutputFormat) -> CommandResult {
     ])?;
     print("\n")?;
     print_table(&["NODE", "PRIORITY", "ROLE", "IN SYNC", "PROBLEMS"], group.nodes.iter().map(node_row))?;
+    if !group.balance.is_empty() {
+        print(&format!("\nbalanced ports: {}\n", group.balance.join(", ")))?;
+    }
+    for (node, reason) in
+        group.nodes.iter().filter_map(|it| Some((&it.node, it.not_sharing_reason.as_ref()?)))
+    {
+        print(&format!("node {node} carries no hosts: {reason}\n"))?;
+    }
     Ok(exit_code(&[group]))
 }
 
@@ -134,7 +142,7 @@ fn node_row(node: &GroupNode) -> Vec<String> {
     vec![
         node.node.clone(),
         node.priority.to_string(),
-        role_name(&node.role).to_owned(),
+        role_name(&node.role).to_owned() + if node.sharing { ", sharing" } else { "" },
         in_sync.to_owned(),
         or_dash(problems),
     ]

@@ -7,7 +7,7 @@
 
 use crate::core::NodeCore;
 use crate::member_client::{RemoteMember, other_forwarding_nodes};
-use crate::redundancy::RedundancyState;
+use crate::redundancy::{RedundancyState, watched_gateways};
 use crate::replication::NodeReplicationState;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// (`gc_thresh3`). Stale entries are omitted first, and the kernel resolves them on demand.
 const MAX_NEIGHBOURS_PER_RESPONSE: usize = 1_024;
 
-/// Polls the active nodes for their neighbour entries. Never returns.
+/// Polls the active and the sharing nodes for their neighbour entries. Never returns.
 pub(crate) async fn sync_neighbours_from_active_nodes(
     core: Arc<NodeCore>,
     redundancy: Arc<RedundancyState>,
@@ -42,12 +42,13 @@ pub(crate) async fn sync_neighbours_from_active_nodes(
             let (group_status, me) = (group_status.borrow_and_update(), core.id());
             let active_nodes =
                 group_status.groups.iter().filter_map(|group| group_status.active_node(group.group, me));
-            active_nodes.filter(|active_node| *active_node != me).collect()
+            let sharing_nodes = group_status.groups.iter().flat_map(|group| group.hosts.nodes.iter());
+            active_nodes.chain(sharing_nodes).filter(|active_node| *active_node != me).collect()
         };
         let mut polled_members = other_forwarding_nodes(&core, &replication);
         polled_members
             .retain(|member| active_nodes.contains(&member.id) || previously_active.contains(&member.id));
-        let is_active = redundancy.is_active_for_any_group();
+        let is_active = redundancy.carries_hosts();
         join_all(polled_members.iter().map(|member| fetch_and_install_neighbours(&core, member, is_active)))
             .await;
         previously_active = active_nodes;
@@ -64,9 +65,10 @@ async fn fetch_and_install_neighbours(core: &NodeCore, member: &RemoteMember, is
     let response = member.send_request(core, request::Neighbours, &NoParams {}, REQUEST_TIMEOUT);
     let (Ok(received), Some(active_policy)) = (response.await, core.policy.active_policy()) else { return };
     let update = core.kernel_mirror.subscribe_updates().borrow().clone();
-    for (port, address, mac) in NeighbourSharingScope::new(&active_policy.policy, &core.config.ports)
-        .neighbours_to_install(&received, &update, is_active)
-    {
+    let mut scope = NeighbourSharingScope::new(&active_policy.policy, &core.config.ports);
+    let gateways = watched_gateways(active_policy.policy.groups(), &update.forwarding_state);
+    scope.unshared_addresses.extend(gateways.map(|(_, gateway)| gateway));
+    for (port, address, mac) in scope.neighbours_to_install(&received, &update, is_active) {
         core.neighbour_resolver.request_neighbour_entry_install(port, address, mac);
     }
 }

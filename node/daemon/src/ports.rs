@@ -21,7 +21,7 @@ use tidegate_health::condition::Condition;
 use tidegate_netlink::{
     ForwardingState, KernelBondMember, KernelLink, MirrorHandle, MirrorUpdate, PortState,
 };
-use tidegate_rules::ServiceEndpoint;
+use tidegate_rules::{GroupId, ServiceEndpoint};
 use tidegate_workers::dataplane::{LOCAL_ADDRESSES_MAX, PortControl, PortHealth};
 use tidegate_xdp::Hook;
 use tidegate_xdp::socket::SocketMode;
@@ -95,6 +95,8 @@ pub(crate) struct PortReconciler {
     desired_policy: watch::Receiver<DesiredPolicy>,
     /// The ports whose XDP programs are configured for NAT to the node's own addresses.
     local_nat_ports: PortSet,
+    /// The groups whose virtual services the workers relay to the active node.
+    relayed_groups: watch::Receiver<Vec<GroupId>>,
     /// `None` after a failed update.
     virtual_services: Option<BTreeSet<ServiceEndpoint>>,
     /// Open ports, with their ifindex, that receive all multicast groups.
@@ -115,6 +117,7 @@ impl PortReconciler {
         netlink_mirror: MirrorHandle,
         port_runtimes: PortRuntimeMap,
         desired_policy: watch::Receiver<DesiredPolicy>,
+        relayed_groups: watch::Receiver<Vec<GroupId>>,
         problems: Arc<ProblemRegistry>,
     ) -> Self {
         PortReconciler {
@@ -127,6 +130,7 @@ impl PortReconciler {
             local_addresses: None,
             desired_policy,
             local_nat_ports: PortSet::default(),
+            relayed_groups,
             virtual_services: Some(BTreeSet::new()),
             ports_in_allmulti_mode: BTreeSet::new(),
             opened_ports_awaiting_kernel_mirror: Vec::new(),
@@ -148,6 +152,7 @@ impl PortReconciler {
             tokio::select! {
                 changed = updates.changed() => if changed.is_err() { return },
                 Ok(()) = self.desired_policy.changed() => {}
+                Ok(()) = self.relayed_groups.changed() => {}
                 () = wait_until(retry) => {}
                 // VLAN tag stripping may have returned.
                 () = self.netlink_mirror.wait_for_offload_change() => self.check_open_ports().await,
@@ -362,8 +367,15 @@ impl PortReconciler {
     /// Tells the XDP programs which ports of virtual addresses belong to the kernel. Returns false on failure.
     async fn reconcile_virtual_services(&mut self) -> bool {
         let policy = self.desired_policy.borrow().policy.clone();
-        let desired: BTreeSet<ServiceEndpoint> =
+        let mut desired: BTreeSet<ServiceEndpoint> =
             policy.iter().flat_map(|it| it.virtual_services().keys().copied()).collect();
+        for group in policy
+            .iter()
+            .flat_map(|it| it.groups())
+            .filter(|it| self.relayed_groups.borrow().contains(&it.id))
+        {
+            desired.retain(|it| group.virtual_addresses.iter().all(|(_, address)| *address != it.address));
+        }
         if self.virtual_services.as_ref() != Some(&desired) {
             self.virtual_services = Some(desired.clone());
             if let Err(error) = self.run_blocking(move |ports| ports.set_virtual_services(desired)).await {

@@ -165,6 +165,8 @@ pub enum Condition {
     },
     /// A redundancy group is not on its preferred node.
     NotOnPreferredNode(String),
+    /// A standby of a group with `balance` carries no hosts.
+    NotSharing(String),
     /// The node is drained.
     Drained,
     /// An operator ran `node drain --yes` while no other node was reachable.
@@ -569,6 +571,9 @@ impl Condition {
             ),
             Self::NotOnPreferredNode(text) => {
                 reported("not_on_preferred_node", Note, Nothing, text, "run `tidegate group list`")
+            }
+            Self::NotSharing(text) => {
+                reported("not_sharing", Note, Nothing, text, "run `tidegate group show ID`")
             }
             Self::Drained => own(
                 "node_drained",

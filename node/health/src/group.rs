@@ -130,6 +130,9 @@ impl GroupHealthTracker {
                     undrained_penalty
                 },
                 is_shutting_down,
+                is_balanced: !group.balanced_ports.is_empty(),
+                has_accepted_difference: !comparison.accepted_differences.is_empty(),
+                has_silent_gateway: false,
             },
             ranks: rank_nodes(group, observed, ranking, comparison).unwrap_or_default(),
             less_ready_peers: less_ready.map(|(node, _)| (group.id, *node)).collect(),

@@ -59,8 +59,13 @@ impl Cluster {
     }
 
     fn set_peer(&mut self, id: u16, priority: u8, uplinks: &[&str]) {
-        let advert =
-            GroupAdvert { group_id: GROUP, winning_claim: self.group.claim, priority, health_penalty: 0 };
+        let advert = GroupAdvert {
+            group_id: GROUP,
+            winning_claim: self.group.claim,
+            priority,
+            health_penalty: 0,
+            sharing: Default::default(),
+        };
         self.group.adverts.insert(id, advert);
         self.peers.insert(id, with_uplinks(uplinks));
     }

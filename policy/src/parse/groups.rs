@@ -75,6 +75,7 @@ fn parse_group(
         hold_s: section.integer("hold_s", r).unwrap_or(HOLD_DOWN_S_DEFAULT),
         monitors: parse_monitors(&section, seen, &virtual_addresses, r),
         sends_router_adverts: section.boolean("advertise", r).unwrap_or(false),
+        balanced_ports: super::balance::parse_balanced_ports(&section, r),
         virtual_addresses,
     };
     if group.sends_router_adverts {

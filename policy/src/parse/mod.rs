@@ -4,6 +4,7 @@
 
 pub(crate) mod aging;
 pub(crate) mod auth;
+pub(crate) mod balance;
 pub(crate) mod destination_nat;
 pub(crate) mod gateway;
 pub(crate) mod groups;

@@ -200,3 +200,28 @@ fn advertising_only_on_the_lan_needs_format_9() {
         assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, format);
     }
 }
+
+#[test]
+fn balance_rejects_what_cannot_work() {
+    let group = "addresses.inside = \"10.0.2.1\"\nbalance = [\"inside\"]\n";
+    assert_eq!(group_diagnostics(group), [""; 0]);
+    let file = check(&format!("[[group]]\nid = 1\n{group}"), "p").parsed_policy.unwrap();
+    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 10);
+    let rule = "[[rule]]\nname = 'r'\nfrom = 'any'\nto = 'any'\nsource = 'any'\ndestination = 'any'\n\
+                application = 'dns'\naction = 'permit'\nsync = false";
+    for (more, expected) in [
+        ("monitors = [{ service = 'dsl' }]", "service `dsl`"),
+        ("[replication]\nmin_age_s = 1", "min_age_s"),
+        ("[replication]\nprotocols = ['tcp']", "protocols"),
+        (rule, "rule `r`"),
+        (
+            "[[zone]]\nname = 'z'\n[[source_nat]]\nname = 'n'\nto = 'z'\naddress = 'interface'",
+            "source_nat `n`",
+        ),
+        ("[[group]]\nid = 2\naddresses.inside = '10.0.2.2'\nbalance = 'inside'", "already balanced"),
+        ("[[group]]\nid = 2\naddresses.inside = '10.0.2.2'\nbalance = 'dmz'", "has no address"),
+    ] {
+        let found = group_diagnostics(&format!("{group}{more}"));
+        assert!(found[0].contains("`balance`") && found[0].contains(expected), "{found:?}");
+    }
+}

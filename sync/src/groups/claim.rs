@@ -1,5 +1,6 @@
 //! Claims, which name the active node of a redundancy group, and their encoding in heartbeats.
 
+use super::SharingState;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 
@@ -127,6 +128,8 @@ pub struct GroupAdvert {
     /// The advertising node's health penalty, where lower is better: 0 if healthy, the number of failed
     /// monitors plus one, or a constant from [`penalty`].
     pub health_penalty: u8,
+    /// Always `Off` below format 10.
+    pub sharing: SharingState,
 }
 
 impl GroupAdvert {
@@ -138,8 +141,9 @@ impl GroupAdvert {
         bytes[1..5].copy_from_slice(&self.winning_claim.sequence_number.to_le_bytes());
         bytes[5..7].copy_from_slice(&active_node.node.to_le_bytes());
         bytes[7..11].copy_from_slice(&active_node.incarnation.to_le_bytes());
-        bytes[11] =
-            (self.winning_claim.reason as u8) << 1 | u8::from(self.winning_claim.is_manual_switchover);
+        bytes[11] = (self.sharing as u8) << 5
+            | (self.winning_claim.reason as u8) << 1
+            | u8::from(self.winning_claim.is_manual_switchover);
         bytes[12..].copy_from_slice(&[self.priority, self.health_penalty]);
         bytes
     }
@@ -155,7 +159,7 @@ impl GroupAdvert {
         let winning_claim = ActiveNodeClaim {
             sequence_number: u32::from_le_bytes([n0, n1, n2, n3]),
             active_node: (active_node.node != 0).then_some(active_node),
-            reason: ClaimReason::ALL.get(usize::from(flags >> 1)).copied().unwrap_or_default(),
+            reason: ClaimReason::ALL.get(usize::from(flags >> 1 & 0x0f)).copied().unwrap_or_default(),
             is_manual_switchover: flags & 1 != 0,
         };
         (group != 0).then_some(GroupAdvert {
@@ -163,6 +167,7 @@ impl GroupAdvert {
             winning_claim,
             priority,
             health_penalty,
+            sharing: SharingState::ALL[usize::from(flags >> 5)],
         })
     }
 }
@@ -199,8 +204,13 @@ mod tests {
                     reason,
                     is_manual_switchover: at % 2 == 0,
                 };
-                let advert =
-                    GroupAdvert { group_id: GroupId(255), winning_claim, priority: 200, health_penalty: 3 };
+                let advert = GroupAdvert {
+                    group_id: GroupId(255),
+                    winning_claim,
+                    priority: 200,
+                    health_penalty: 3,
+                    sharing: SharingState::ALL[at % 8],
+                };
                 assert_eq!(GroupAdvert::from_bytes(advert.to_bytes()), Some(advert));
             }
         }

@@ -13,24 +13,27 @@
 //! | `quorum` | The decision whether this side of a partition may have active nodes |
 //! | `probe` | ARP and neighbour discovery probes, for when heartbeats are inconclusive |
 //! | `rank` | The order of the candidates by what they can forward |
+//! | `sharing` | The standbys that carry a share of the hosts |
 //! | `state_machine` | The per-group state machine: takeover, handover and preemption |
 
 mod claim;
 mod probe;
 mod quorum;
 mod rank;
+mod sharing;
 mod state_machine;
 
 pub(crate) use claim::ADVERT_BYTES;
 pub use claim::{ActiveNodeClaim, ClaimReason, GroupAdvert, penalty};
 pub use quorum::QuorumDecision;
 pub use rank::{CandidateRank, ElectionPlace, ForwardingLoss};
+pub use sharing::SharingState;
 
 use arrayvec::ArrayVec;
 use quorum::QuorumBaseline;
 use state_machine::GroupStateMachine;
 use std::collections::{BTreeMap, BTreeSet};
-use tidegate_dataplane::group::{GROUPS_MAX, GroupId};
+use tidegate_dataplane::group::{GROUPS_MAX, GroupId, HostSharing};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
@@ -47,7 +50,8 @@ pub struct ElectionInputs {
     pub priority: u8,
     /// True if a node with a higher priority preempts the active node.
     pub preempt: bool,
-    /// Time for which a node must continuously be the better candidate before it preempts, in ms.
+    /// Time for which a node must continuously be the better candidate before it preempts, or fit before it shares
+    /// hosts, in ms.
     pub preempt_delay_ms: u64,
     /// This node's health penalty. See [`GroupAdvert::health_penalty`].
     pub health_penalty: u8,
@@ -56,6 +60,12 @@ pub struct ElectionInputs {
     /// True if the daemon is shutting down. The group then moves to any eligible node, even a less healthy
     /// one.
     pub is_shutting_down: bool,
+    /// True if the group has `balance`.
+    pub is_balanced: bool,
+    /// True if `node accept` hides a readiness issue of this node.
+    pub has_accepted_difference: bool,
+    /// True if the gateway of a default route does not answer this node.
+    pub has_silent_gateway: bool,
 }
 
 /// Probe replies and announcements observed on the network segments of a group's virtual addresses.
@@ -215,9 +225,18 @@ pub struct GroupStatus {
     pub address_announcement_seq: u32,
     /// Probe counter. The caller probes for the addresses whenever this value increases.
     pub address_probe_seq: u32,
+    pub sharing: SharingState,
+    pub hosts: HostSharing,
+    /// True while this standby shares hosts, and until they have been recalled.
+    pub relays_services: bool,
 }
 
 impl GroupStatus {
+    /// Returns true if hosts send their traffic to this node, because it is active or shares them.
+    pub fn carries_hosts(&self) -> bool {
+        self.address_announcement_seq != 0 || self.sharing == SharingState::Sharing
+    }
+
     /// Returns the ID of the active node, if that is a live peer.
     pub fn active_peer(&self, view: &ElectionClusterView<'_>) -> Option<u16> {
         self.active_node_claim.active_node.filter(|id| view.is_alive(*id)).map(|id| id.node)
@@ -277,6 +296,14 @@ impl GroupElection {
             group.needs_address_announcement |= needs_announce;
             group.run_election_step(self.local_id, inputs, self.quorum_decision, has_seen_all, view, now);
             self.update_active_state(inputs.group, &mut group, view, now);
+            group.sharing.evaluate(
+                self.local_id,
+                group.winning_claim.active_node,
+                inputs,
+                self.quorum_decision,
+                view,
+                now,
+            );
             self.groups.insert(inputs.group, group);
         }
     }
@@ -403,13 +430,17 @@ impl GroupElection {
     /// Returns the advertisements for this node's heartbeats.
     pub fn adverts(&self, inputs: &[ElectionInputs]) -> ArrayVec<GroupAdvert, GROUPS_MAX> {
         let advert = |inputs: &ElectionInputs| {
-            let winning_claim =
-                self.groups.get(&inputs.group).map(|group| group.winning_claim).unwrap_or_default();
+            let (winning_claim, sharing) = self
+                .groups
+                .get(&inputs.group)
+                .map(|it| (it.winning_claim, it.sharing.state))
+                .unwrap_or_default();
             GroupAdvert {
                 group_id: inputs.group,
                 winning_claim,
                 priority: inputs.priority,
                 health_penalty: inputs.health_penalty,
+                sharing,
             }
         };
         inputs.iter().take(GROUPS_MAX).map(advert).collect()
@@ -437,6 +468,9 @@ impl GroupElection {
             active_node_claim: state.winning_claim,
             address_announcement_seq: state.address_announcement_seq,
             address_probe_seq: state.probe_state.probe_seq,
+            sharing: state.sharing.state,
+            hosts: state.sharing.hosts,
+            relays_services: state.sharing.relays_until.is_some(),
         };
         self.groups.iter().map(status)
     }
@@ -449,7 +483,12 @@ pub fn witness_adverts<'a>(
 ) -> ArrayVec<GroupAdvert, GROUPS_MAX> {
     let mut winners = ArrayVec::<GroupAdvert, GROUPS_MAX>::new();
     for advert in adverts {
-        let advert = GroupAdvert { priority: 0, health_penalty: penalty::UNABLE_TO_SERVE, ..*advert };
+        let advert = GroupAdvert {
+            priority: 0,
+            health_penalty: penalty::UNABLE_TO_SERVE,
+            sharing: SharingState::Off,
+            ..*advert
+        };
         match winners.iter_mut().find(|known| known.group_id == advert.group_id) {
             Some(known) if advert.winning_claim.takes_precedence_over(&known.winning_claim) => {
                 *known = advert

@@ -3,6 +3,7 @@
 use super::claim::{ActiveNodeClaim, ClaimReason, penalty};
 use super::probe::{FAST_ADDRESS_PROBE_SCHEDULE, ProbeSchedule, ProbeState, SLOW_PROBE_SCHEDULE};
 use super::rank::{CandidateRank, ElectionPlace, ForwardingLoss};
+use super::sharing::SharingMachine;
 use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -41,6 +42,7 @@ pub(super) struct GroupStateMachine {
     /// True if quorum and probe results currently allow this node to be active.
     pub(super) may_be_active: bool,
     pub(super) probe_state: ProbeState,
+    pub(super) sharing: SharingMachine,
     /// True if probes were known to work before this node had to start relying on them.
     were_probes_known_to_work: bool,
     /// Time since which this node has relied on probes, because heartbeats cannot determine the active node.

@@ -415,7 +415,13 @@ mod tests {
                 reason: ClaimReason::UnableToServe,
                 is_manual_switchover: true,
             };
-            GroupAdvert { group_id: GroupId(n), winning_claim, priority: n, health_penalty: 0 }
+            GroupAdvert {
+                group_id: GroupId(n),
+                winning_claim,
+                priority: n,
+                health_penalty: 0,
+                sharing: Default::default(),
+            }
         };
         Heartbeat {
             sender: NodeIncarnation { node: 300, incarnation: 9 },

@@ -231,6 +231,7 @@ fn add_heartbeats(snapshot: &mut Snapshot) {
             winning_claim,
             priority: 24,
             health_penalty: 25,
+            sharing: Default::default(),
         }]
         .into_iter()
         .collect(),

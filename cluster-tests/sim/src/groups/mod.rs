@@ -2,6 +2,7 @@
 //! millisecond of virtual time, it counts the nodes that answer for the virtual addresses.
 
 mod counts;
+mod hosts;
 mod node_health;
 #[cfg(test)]
 mod partitions;
@@ -63,6 +64,7 @@ struct GroupSimNode {
     probes: ProbeObservations,
     probe_verified_at: Option<Now>,
     last_sent_seqs: (u32, u32),
+    last_recall_number: u32,
 }
 
 /// An ARP or neighbour discovery message on the segment of the virtual addresses.
@@ -84,6 +86,9 @@ impl GroupSimNode {
             health_penalty: 0,
             penalty_without_drain: 0,
             is_shutting_down: false,
+            is_balanced: false,
+            has_accepted_difference: false,
+            has_silent_gateway: false,
         };
         let detector = FailureDetector::new(local, DetectorConfig::default());
         let (election, last_poll) = (GroupElection::new(local), Now(0));
@@ -104,6 +109,7 @@ impl GroupSimNode {
             probes: ProbeObservations::empty(GROUP),
             probe_verified_at: None,
             last_sent_seqs: (0, 0),
+            last_recall_number: 0,
         }
     }
 
@@ -141,6 +147,7 @@ struct GroupWorld {
     split_brain_ms: u64,
     longest_split_brain_ms: u64,
     takeovers: Vec<GroupEvent>,
+    hosts: hosts::Hosts,
 }
 
 impl GroupWorld {
@@ -168,6 +175,7 @@ impl GroupWorld {
             split_brain_ms: 0,
             longest_split_brain_ms: 0,
             takeovers: Vec::new(),
+            hosts: hosts::Hosts::default(),
         }
     }
 
@@ -184,7 +192,9 @@ impl GroupWorld {
     /// Restarts the node as a new incarnation.
     fn restart(&mut self, node: u16) {
         let restarted = self.node(node);
-        *restarted = GroupSimNode::new(node, restarted.local.incarnation + 1, restarted.inputs.priority);
+        let ElectionInputs { priority, is_balanced, .. } = restarted.inputs;
+        *restarted = GroupSimNode::new(node, restarted.local.incarnation + 1, priority);
+        restarted.inputs.is_balanced = is_balanced;
     }
 
     fn cut_path(&mut self, a: u16, b: u16) {
@@ -252,10 +262,15 @@ impl GroupWorld {
             .next()
             .map_or((0, 0), |status| (status.address_probe_seq, status.address_announcement_seq));
         node.last_sent_seqs = (probe_seq, announce_seq);
+        let sharing = node.election.status().next().map(|status| status.hosts).unwrap_or_default();
+        let is_recall: bool =
+            std::mem::replace(&mut node.last_recall_number, sharing.recall_number) != sharing.recall_number;
+        self.hosts.invite(&sharing);
         if probe_seq != last_sent_seqs.0 {
             self.send_on_segment(from, None, SegmentMessage::Probe);
         }
-        if announce_seq != 0 && announce_seq != last_sent_seqs.1 {
+        if announce_seq != 0 && (announce_seq != last_sent_seqs.1 || is_recall) {
+            self.hosts.announce(from);
             self.send_on_segment(from, None, SegmentMessage::Announcement);
         }
     }
@@ -476,6 +491,7 @@ fn simulate(seed: u64) -> Result<SeedRun<GroupCounts>, String> {
     let priorities: &[u8] = if has_three_nodes { &[100, 100, 100] } else { &[200, 100] };
     let (mut world, mut counts) =
         (GroupWorld::new(priorities, !has_three_nodes, seed), GroupCounts::default());
+    world.set_balanced(seed % 4 >= 2);
     world.start_cluster()?;
     for _ in 0..FAULTS_PER_SEED {
         let longest_detection_ms = world.longest_detection_ms();
@@ -485,6 +501,7 @@ fn simulate(seed: u64) -> Result<SeedRun<GroupCounts>, String> {
         if active.len() != 1 {
             return Err(format!("{active:?} answer at {} ms, when all is well", world.now.0));
         }
+        world.check_hosts()?;
         let limit_ms =
             MAX_SPLIT_BRAIN_MS * longest_detection_ms.max(world.longest_detection_ms()) / DETECTION_MS;
         if world.longest_split_brain_ms > limit_ms {

@@ -59,10 +59,12 @@ impl GroupWorld {
 
 /// Partitions the sync network into `sides` and then heals it. Returns an error if either phase does not
 /// settle on one active node in time.
-fn partition_and_heal(sides: &[usize], has_witness: bool) -> Result<(), String> {
+fn partition_and_heal(sides: &[usize], has_witness: bool, is_balanced: bool) -> Result<(), String> {
     let nodes = sides.len() - usize::from(has_witness);
     let mut world = GroupWorld::new(&vec![100; nodes], has_witness, 40);
-    world.advance(STARTUP_MS);
+    world.set_balanced(is_balanced);
+    world.advance(if is_balanced { 3 * STARTUP_MS } else { STARTUP_MS });
+    assert_eq!(world.hosts.0.contains(&2), is_balanced);
     if world.active_nodes() != [1] {
         return Err(format!("after a common start {:?} answer", world.active_nodes()));
     }
@@ -74,6 +76,9 @@ fn partition_and_heal(sides: &[usize], has_witness: bool) -> Result<(), String> 
             return Err(format!(
                 "{phase}: {active:?} answer; two did for {split_brain_ms} ms, none for {outage_ms} ms"
             ));
+        }
+        if is_balanced {
+            world.check_hosts().map_err(|error| format!("{phase}: {error}"))?;
         }
     }
     Ok(())
@@ -100,10 +105,12 @@ fn every_partition_has_one_active_node() {
     // node until the partition heals.
     let mut failures = Vec::new();
     for nodes in 2..=MAX_NODES {
-        for has_witness in [false, true] {
+        for (has_witness, is_balanced) in [(false, false), (true, false), (false, true), (true, true)] {
             for sides in all_partitions(nodes, has_witness) {
                 failures.extend(
-                    partition_and_heal(&sides, has_witness).err().map(|reason| (sides, has_witness, reason)),
+                    partition_and_heal(&sides, has_witness, is_balanced)
+                        .err()
+                        .map(|reason| (sides, has_witness, reason)),
                 );
             }
         }

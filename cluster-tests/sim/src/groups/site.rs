@@ -193,6 +193,7 @@ impl Site {
             winning_claim: Default::default(),
             priority: node(id).inputs.priority,
             health_penalty: node(id).inputs.penalty_without_drain,
+            sharing: Default::default(),
         };
         let mut order: Vec<u16> = self.world.members.iter().copied().collect();
         order.sort_by_key(|id| ElectionPlace::from_heartbeat(*id, &advert(*id), node(*id).forwarding_advert));

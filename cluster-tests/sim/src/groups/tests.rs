@@ -435,6 +435,9 @@ fn standalone_node_does_not_claim_used_addresses() {
         health_penalty: 0,
         penalty_without_drain: 0,
         is_shutting_down: false,
+        is_balanced: false,
+        has_accepted_difference: false,
+        has_silent_gateway: false,
     };
     let mut probes = ProbeObservations::empty(GROUP);
     let mut active_since = None;

@@ -30,7 +30,7 @@ pub(super) fn virtual_nat_addresses(plan: &SessionSimPlan) -> Arc<VirtualAddress
         .take(count)
         .map(|(port, address)| VirtualAddress { group: GROUP, port, address: Addr::from_v4(address) })
         .collect();
-    Arc::new(VirtualAddresses { addresses, router_adverts: Vec::new() })
+    Arc::new(VirtualAddresses { addresses, ..VirtualAddresses::default() })
 }
 
 /// Returns the TOML text of a policy revision. `denies` denies `UdpSometimesDenied` flows.

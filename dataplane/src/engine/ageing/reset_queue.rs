@@ -61,7 +61,7 @@ impl PacedQueue {
 pub(in crate::engine) struct ResetQueue {
     resets: PacedQueue,
     probes: PacedQueue,
-    /// When the sweep last saw a group for which this node was not active.
+    /// When the sweep last saw a group whose hosts could use another node.
     pub(in crate::engine) last_standby_at: Now,
 }
 

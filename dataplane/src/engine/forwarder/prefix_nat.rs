@@ -103,10 +103,12 @@ impl Forwarder {
         })
     }
 
-    /// Returns true if the interface has virtual addresses, and this node is active for all of them.
+    /// Returns true if the interface has virtual addresses, and only this node answers for them.
     fn receives_all_traffic_on(&self, state: &ShardState, port: PortId) -> bool {
         let mut addresses =
             state.routing.virtual_addresses.addresses.iter().filter(|it| it.port == port).peekable();
-        addresses.peek().is_some() && addresses.all(|it| self.is_active_for_group(it.group, state.clock))
+        addresses.peek().is_some()
+            && !self.are_hosts_shared_on(port)
+            && addresses.all(|it| self.is_active_for_group(it.group, state.clock))
     }
 }

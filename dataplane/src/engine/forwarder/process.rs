@@ -162,6 +162,9 @@ impl Forwarder {
         if let Some(fragment) = packet.fragmentation.info() {
             packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
         }
+        if let Some(verdict) = self.relay_to_active_node(state, frame, &packet, now) {
+            return Err(verdict);
+        }
         if let Some(verdict) = self.gateway_ingress_verdict(state, &packet, now) {
             return Err(verdict);
         }

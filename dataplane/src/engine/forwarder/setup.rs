@@ -250,8 +250,7 @@ impl Forwarder {
         state.reporter().report_session_created(slot);
         // The gateway's node can tell a relayed packet's zone only from its session.
         let required_ack: SetupAck = if egress.is_relay { SetupAck::All } else { decision.setup_ack };
-        if (required_ack != SetupAck::None
-            || self.could_reply_open_session_on_peer(state, slot, egress.port, now))
+        if (required_ack != SetupAck::None || self.could_reply_open_session_on_peer(state, slot, egress.port))
             && let Some(verdict) = self.hold_first_packet(state, frame, ctx, slot, required_ack, now)
         {
             return verdict;

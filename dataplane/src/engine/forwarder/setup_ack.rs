@@ -93,7 +93,6 @@ impl Forwarder {
         state: &ShardState,
         slot: SlotId,
         egress_port: PortId,
-        now: Now,
     ) -> bool {
         let has_peer: bool = self
             .setup_ack_queue
@@ -107,9 +106,10 @@ impl Forwarder {
             proto::TCP if policy.tcp().syn_check && !policy.tcp().has_unchecked_rules => return false,
             protocol => protocol == proto::TCP && policy.tcp().syn_check,
         };
-        let is_only_active_node: bool = !policy.groups().is_empty()
-            && policy.groups().iter().all(|it| self.is_active_for_group(it.id, now));
-        if is_only_active_node && self.is_reply_sent_to_active_node(state, slot, egress_port) {
+        if self.is_active_for_all_groups(state)
+            && !self.are_hosts_shared_on(egress_port)
+            && self.is_reply_sent_to_active_node(state, slot, egress_port)
+        {
             return false;
         }
         state

@@ -26,6 +26,7 @@ impl Forwarder {
         state.admission().end_displaced_nat_sessions();
         state.nat.expire_nat_quarantine(&mut state.sessions, state.cluster_view.as_deref(), state.clock);
         self.announce_addresses(state, now);
+        self.send_due_invitations(state, now);
         if state.replication.is_enabled() {
             state.replication.advance_relay_scan(
                 &state.sessions,
@@ -52,7 +53,7 @@ impl Forwarder {
     }
 
     fn sweep_slots(&mut self, state: &mut ShardState, slot_count: u32, now: Now) {
-        if !self.is_active_for_all_groups(state) {
+        if !self.is_active_for_all_groups(state) || self.are_hosts_shared() {
             state.reset_queue.last_standby_at = now;
         }
         let mut found: ArrayVec<SlotId, MAX_SESSIONS_PER_SWEEP_STEP> = ArrayVec::new();

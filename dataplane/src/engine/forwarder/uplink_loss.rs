@@ -186,6 +186,11 @@ impl Forwarder {
     /// Returns true if the session's traffic passes through this node. A standby must not end a session for a
     /// route that only the standby has lost.
     fn carries(&self, state: &ShardState, slot: SlotId, trigger: RevocationTrigger) -> bool {
+        let has_last_packet: bool = trigger == RevocationTrigger::Packet
+            || state.replication.was_last_packet_local(&state.sessions, slot);
+        if has_last_packet && self.is_sharing_standby(state.clock) {
+            return true;
+        }
         let is_inbound: bool =
             matches!(state.sessions.uplink_entry(slot).uplink(), SessionUplink::Inbound { .. });
         let outgoing: Direction = Direction::from_is_reply(is_inbound);
@@ -205,10 +210,7 @@ impl Forwarder {
         let first: Option<bool> = is_active_for_gateways.next();
         match first {
             Some(is_active) if is_active_for_gateways.all(|other| other == is_active) => is_active,
-            _ => {
-                trigger == RevocationTrigger::Packet
-                    || state.replication.was_last_packet_local(&state.sessions, slot)
-            }
+            _ => has_last_packet,
         }
     }
 }

@@ -45,7 +45,7 @@ fn lab_with_nat(tables: &str) -> EngineLab {
     let addresses = [(OUT, PUBLIC_ADDRESS), (OUT, STATIC_PUBLIC), (IN, HAIRPIN_SOURCE)]
         .map(|(port, address)| VirtualAddress { group: GroupId(1), port, address: ip(address) });
     let virtual_addresses =
-        Arc::new(VirtualAddresses { addresses: addresses.to_vec(), router_adverts: Vec::new() });
+        Arc::new(VirtualAddresses { addresses: addresses.to_vec(), ..VirtualAddresses::default() });
     lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, virtual_addresses);
     lab
 }

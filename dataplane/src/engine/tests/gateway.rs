@@ -38,7 +38,7 @@ fn gateway_lab() -> (EngineLab, Arc<ActiveGroups>) {
     lab.engine.set_policy(Arc::new(compiled));
     lab.engine.forwarder.set_shared_active_groups(Arc::clone(&active_groups));
     let address = VirtualAddress { group: GROUP, port: OUT, address: ip(GATEWAY_ADDRESS) };
-    let virtual_addresses = VirtualAddresses { addresses: vec![address], router_adverts: Vec::new() };
+    let virtual_addresses = VirtualAddresses { addresses: vec![address], ..VirtualAddresses::default() };
     lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, Arc::new(virtual_addresses));
     active_groups.renew_lease(Now(u64::MAX));
     (lab, active_groups)

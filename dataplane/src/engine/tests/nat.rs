@@ -266,7 +266,7 @@ fn session_ends_when_public_address_is_removed() {
 pub(super) fn add_virtual_pool_address(lab: &mut EngineLab, port: PortId) {
     let address = VirtualAddress { group: GroupId(1), port, address: ip(POOL_ADDRESS) };
     let virtual_addresses =
-        Arc::new(VirtualAddresses { addresses: vec![address], router_adverts: Vec::new() });
+        Arc::new(VirtualAddresses { addresses: vec![address], ..VirtualAddresses::default() });
     lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, virtual_addresses);
 }
 

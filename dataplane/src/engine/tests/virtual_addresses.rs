@@ -1,5 +1,7 @@
 //! Tests for virtual addresses: the replies that the active node sends, and that a standby sends none.
 
+mod sharing;
+
 use super::*;
 use crate::group::{ActiveGroups, GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
 
@@ -33,6 +35,7 @@ fn default_addresses() -> VirtualAddresses {
             virtual_address(OUT, "fe80::1"),
             virtual_address(OUT, "fd01::fe"),
         ],
+        balanced_ports: Default::default(),
         router_adverts: vec![router],
     }
 }
@@ -445,7 +448,7 @@ fn large_group_announcements_are_paced() {
     let many = (0..=255).map(|n| virtual_address(OUT, &format!("10.1.9.{n}"))).collect();
     node.lab.engine.forwarder.set_virtual_addresses(
         &mut node.lab.engine.shard_state,
-        Arc::new(VirtualAddresses { addresses: many, router_adverts: Vec::new() }),
+        Arc::new(VirtualAddresses { addresses: many, ..VirtualAddresses::default() }),
     );
     node.active_groups.activate(GROUP, 1);
     let announcements = node.collect_announcements(100);

@@ -103,15 +103,18 @@ fn write_arp_frame(
 
 /// Writes a neighbour advertisement, with the router flag set, that maps `address` to the MAC address
 /// `own_mac`. It is addressed to `requester`, or to all nodes if it is unsolicited or `requester` has no
-/// address yet.
+/// address yet. Unless it `overrides`, hosts keep another MAC address that they have.
 pub fn neighbour_advertisement(
     out: &mut [u8],
     address: Addr,
     own_mac: Mac,
     requester: Option<NeighbourRequester>,
+    overrides: bool,
 ) -> Option<usize> {
     let solicited = requester.and_then(|requester| Some((requester.mac, requester.address?)));
-    let flags = FLAG_ROUTER | FLAG_OVERRIDE | if solicited.is_some() { FLAG_SOLICITED } else { 0 };
+    let flags = FLAG_ROUTER
+        | if overrides { FLAG_OVERRIDE } else { 0 }
+        | if solicited.is_some() { FLAG_SOLICITED } else { 0 };
     let mut message = [0; 32];
     message[0] = NEIGHBOUR_ADVERTISEMENT;
     message[4] = flags;
@@ -133,6 +136,8 @@ pub struct RouterAdvertisement<'a> {
     pub source: Addr,
     /// The router's MAC address.
     pub mac: Mac,
+    /// If false, hosts keep another MAC address that they have (RFC 4861 section 6.2.3).
+    pub has_mac_option: bool,
     /// Router lifetime in seconds. 0 withdraws the router.
     pub lifetime_s: u16,
     /// On-link prefixes.
@@ -173,9 +178,11 @@ pub fn router_advertisement(
         option[8..12].copy_from_slice(&preferred_s.to_be_bytes());
         option[16..].copy_from_slice(&prefix.network().octets());
     }
+    let omitted_len: usize = if router.has_mac_option { 0 } else { 8 };
+    message.copy_within(..16, omitted_len);
     let to_mac = requester.map_or(Mac::for_multicast_group(ALL_NODES_MULTICAST), |requester| requester.mac);
     let dst = requester.and_then(|requester| requester.address).unwrap_or(ALL_NODES_MULTICAST);
-    write_icmpv6_frame(out, [router.mac, to_mac], [router.source, dst], message)
+    write_icmpv6_frame(out, [router.mac, to_mac], [router.source, dst], &mut message[omitted_len..])
 }
 
 /// Writes a frame with an ICMPv6 message and fills in the checksum field, which must be 0 on entry. `macs`

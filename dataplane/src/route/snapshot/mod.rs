@@ -294,6 +294,11 @@ impl RouteSnapshot {
         self.neighbours.get(&(port, neighbour)).copied()
     }
 
+    /// Returns the first neighbour from `cursor` on, and the cursor that follows it. A walk starts at 0.
+    pub(crate) fn next_neighbour(&self, cursor: usize) -> Option<(PortId, Mac, usize)> {
+        self.neighbours.next_from(cursor)
+    }
+
     /// Marks the neighbour of this egress as in use.
     #[inline]
     pub fn mark_neighbour_used(&self, id: EgressId) {

@@ -77,7 +77,8 @@ fn describe_roles(group: &GroupSummary, this_node: &str) -> String {
         .map_or("NO ACTIVE NODE".to_owned(), |n| format!("active on {}", name(n)));
     let standby =
         group.standby_node.as_deref().map_or("no standby".to_owned(), |n| format!("standby {}", name(n)));
-    format!("{active}, {standby}")
+    let sharing = if group.sharing.is_empty() { "" } else { ", sharing hosts with " };
+    format!("{active}, {standby}{sharing}{}", group.sharing.join(", "))
 }
 
 fn cluster_lines(cluster: &ClusterStatus, status: &Status) -> Vec<LabelledLine> {
@@ -212,6 +213,7 @@ mod tests {
             sync: None,
             redundancy: Some(RedundancyStatus { is_redundant: true, problems: vec![] }),
             groups: vec![GroupSummary {
+                sharing: Vec::new(),
                 id: 1,
                 active_node: Some("fw-1".into()),
                 standby_node: Some("fw-2".into()),
@@ -254,7 +256,7 @@ mod tests {
     #[test]
     fn each_problem_has_its_own_line() {
         let status = Status {
-            groups: vec![GroupSummary { id: 1, active_node: None, standby_node: None }],
+            groups: vec![GroupSummary { sharing: Vec::new(), id: 1, active_node: None, standby_node: None }],
             redundancy: Some(RedundancyStatus {
                 is_redundant: false,
                 problems: vec!["a".into(), "b".into()],

@@ -103,7 +103,13 @@ mod tests {
     fn drain_is_detected_with_and_without_groups() {
         let adverts = |health_penalty| {
             let winning_claim = Default::default();
-            vec![GroupAdvert { group_id: GroupId(1), winning_claim, priority: 100, health_penalty }]
+            vec![GroupAdvert {
+                group_id: GroupId(1),
+                winning_claim,
+                priority: 100,
+                health_penalty,
+                sharing: Default::default(),
+            }]
         };
         let mut election = ElectionSnapshot::default();
         election.adverts_by_node.extend([(2, adverts(0)), (3, adverts(penalty::DRAINED))]);

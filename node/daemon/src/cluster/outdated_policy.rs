@@ -92,11 +92,11 @@ async fn resume_new_flows_with_retries(core: &NodeCore) {
     std::future::pending().await
 }
 
-/// Returns true if this node is active for no redundancy group and another member enforces the committed
+/// Returns true if this node carries no redundancy group's hosts and another member enforces the committed
 /// policy or a newer one.
 async fn can_peer_take_new_flows(core: &NodeCore, redundancy: &RedundancyState) -> bool {
     let Some(cluster) = core.membership.cluster() else { return false };
-    !redundancy.is_active_for_any_group()
+    !redundancy.carries_hosts()
         && is_policy_enforced_by_peer(&cluster, &core.membership.policy_enforcement()).await
 }
 

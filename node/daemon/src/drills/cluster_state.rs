@@ -32,9 +32,9 @@ impl ClusterSnapshot {
             .max_by_key(|it| it.active_groups.len())
     }
 
-    /// Returns the number of nodes that are active for a group.
+    /// Returns the number of nodes that are active for a group, or may share its hosts.
     pub(crate) fn active_node_count(&self) -> usize {
-        self.members.iter().filter(|it| !it.active_groups.is_empty()).count()
+        self.members.iter().filter(|it| !it.active_groups.is_empty() || it.may_share).count()
     }
 
     /// Returns the name of a group's active node.
@@ -163,6 +163,7 @@ pub(super) mod tests {
                 ..api::FaultStatus::default()
             },
             active_groups: active_groups.into(),
+            may_share: false,
             manually_moved_groups: Vec::new(),
             table_full_packets: 0,
             applied_index: 7,

@@ -445,6 +445,8 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
         new_connection_outage_ms_max: outage_ms.clamp(no_takeover.new_connection_outage_ms_max, longest_ms),
         ..no_takeover
     };
+    let has_shared_hosts: bool = snapshot.members.iter().any(|it| it.may_share);
+    let with_recall = DrillExpectations { takeover: TakeoverExpectation::Forbidden, ..with_takeover };
     match drill.name {
         "switchover" => DrillExpectations {
             takeover: TakeoverExpectation::Required,
@@ -457,6 +459,7 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
         }
         "restart-storm" if !has_groups => with_takeover,
         "table-flood" => DrillExpectations { requires_aggressive_ageing: true, ..no_takeover },
+        "sync-switch" if has_shared_hosts => with_recall,
         // Every active node stays active, even if there are several.
         "sync-switch" => no_takeover,
         "flood-and-kill" => DrillExpectations { requires_aggressive_ageing: true, ..with_takeover },
@@ -464,6 +467,7 @@ fn build_expectations(drill: &Drill, snapshot: &ClusterSnapshot) -> DrillExpecta
         _ if snapshot.forwarding_nodes().all(|it| !it.active_groups.is_empty()) => {
             DrillExpectations { takeover: TakeoverExpectation::Optional, ..with_takeover }
         }
+        _ if has_shared_hosts => with_recall,
         _ => no_takeover,
     }
 }
@@ -489,6 +493,16 @@ mod tests {
         assert_eq!(hazard(&snapshot), None);
         snapshot.members[1].active_groups = vec![2];
         assert!(hazard(&snapshot).unwrap().contains("cannot replicate"));
+    }
+
+    #[test]
+    fn hosts_of_a_sharing_standby_may_pause_but_the_group_stays() {
+        let mut snapshot = healthy_cluster();
+        snapshot.members[1].may_share = true;
+        let [cut, kill] =
+            ["sync-cut", "kill-active"].map(|it| plan_by_name(it, &snapshot, "a").unwrap().expectations);
+        assert_eq!(cut.traffic_gap_ms_max, kill.traffic_gap_ms_max);
+        assert!(cut.takeover == TakeoverExpectation::Forbidden && cut.new_connection_hazard.is_some());
     }
 
     #[test]

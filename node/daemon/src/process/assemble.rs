@@ -325,6 +325,7 @@ fn spawn_dataplane_tasks(node: &Node, pending: DataplaneTaskInputs, tasks: &mut 
         core.kernel_mirror.clone(),
         node.port_runtimes.clone(),
         core.update_delivery.subscribe_policy(),
+        node.redundancy.relayed_groups.subscribe(),
         node.problems.clone(),
     );
     tasks.spawn(port_reconciler.run().boxed());

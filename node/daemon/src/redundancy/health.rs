@@ -1,7 +1,7 @@
 //! Evaluates each redundancy group's monitors against this node's interfaces, neighbours and routes.
 
 use crate::ports::{PortRuntimeMap, down_cause};
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -125,6 +125,20 @@ impl HealthInputs<'_> {
     }
 }
 
+/// Returns the gateways of the best default routes if a group has `balance`. A standby must reach them to share hosts.
+pub(crate) fn watched_gateways(
+    groups: &[RedundancyGroup],
+    forwarding: &ForwardingState,
+) -> impl Iterator<Item = (PortId, Addr)> {
+    let is_balanced: bool = groups.iter().any(|group| !group.balanced_ports.is_empty());
+    let prefixes = [IpNet::V4(Ipv4Net::default()), IpNet::V6(Ipv6Net::default())];
+    let hops = prefixes.into_iter().flat_map(move |prefix| match forwarding.routes.main_table.get(&prefix) {
+        Some(Route::Via(hops)) if is_balanced => &hops[..],
+        _ => &[],
+    });
+    hops.filter_map(|hop| hop.port.zip(hop.gateway))
+}
+
 /// The history of monitor failures and advertised IPv6 prefixes, which is kept between evaluations.
 #[derive(Default)]
 pub(super) struct MonitorAndPrefixHistory {
@@ -169,12 +183,14 @@ impl MonitorAndPrefixHistory {
                 services: inputs.services,
                 yield_reasons: inputs.yield_reasons,
             };
-            let health: GroupHealth = self.trackers.entry(group.id).or_default().evaluate(
+            let mut health: GroupHealth = self.trackers.entry(group.id).or_default().evaluate(
                 group,
                 &observed,
                 inputs.comparison,
                 inputs.now,
             );
+            health.inputs.has_silent_gateway = watched_gateways(groups, inputs.forwarding)
+                .any(|it| !inputs.forwarding.neighbour_macs.contains_key(&it));
             local.election_inputs.push(health.inputs);
             local.candidate_ranks.extend(&health.ranks);
             local.less_ready_group_peer_pairs.extend(&health.less_ready_peers);
@@ -184,6 +200,9 @@ impl MonitorAndPrefixHistory {
                 inputs.port_id(port).map(|port| VirtualAddress { group, port, address })
             };
             addresses.addresses.extend(group.virtual_addresses.iter().filter_map(to_virtual_address));
+            addresses.balanced_ports.extend(
+                group.balanced_ports.iter().filter_map(|name| Some((inputs.port_id(name)?, group.id))),
+            );
             if group.sends_router_adverts {
                 addresses.router_adverts.extend(self.build_router_adverts(group, inputs));
             }

@@ -8,7 +8,7 @@ use crate::core::journal::{EventJournal, JournalEvent};
 use arrayvec::ArrayVec;
 use std::sync::Arc;
 use tidegate_api::{ReadinessIssue, describe_cause};
-use tidegate_dataplane::group::{ActiveGroups, AddressOwnershipEvidence, GROUPS_MAX, GroupId};
+use tidegate_dataplane::group::{ActiveGroups, AddressOwnershipEvidence, GROUPS_MAX, GroupId, HostSharing};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{
@@ -103,7 +103,9 @@ impl GroupManager {
         // Renew the lease that lets the engines answer for virtual addresses before updating the groups, so
         // that an expired lease affects only earlier activations.
         active_groups.renew_lease(Now(now.0 + view.failure_detection_ms));
+        let mut has_changed: bool = !events.is_empty();
         for group in self.election.status() {
+            has_changed |= active_groups.shared_hosts(group.group).publish(group.hosts);
             active_groups.set_active_peer(group.group, group.active_peer(view));
             if active_groups.request_address_probe(group.group, group.address_probe_seq) {
                 self.workers.wake(0);
@@ -126,11 +128,11 @@ impl GroupManager {
             .iter()
             .filter(|event| !event.is_active)
             .for_each(|event| active_groups.deactivate(event.group));
-        if !events.is_empty() {
-            // Worker 0 sends the announcements for newly activated groups.
+        if has_changed {
+            // Worker 0 sends the announcements.
             self.workers.wake(0);
         }
-        if force_publish || !events.is_empty() {
+        if force_publish || has_changed {
             self.publish_snapshot(view, detector, &segments, now);
         }
         events
@@ -220,7 +222,10 @@ impl GroupManager {
     }
 
     pub(crate) fn release_groups(&self) {
-        self.election.status().for_each(|group| self.redundancy.active_groups.deactivate(group.group));
+        for group in self.election.status() {
+            self.redundancy.active_groups.deactivate(group.group);
+            self.redundancy.active_groups.shared_hosts(group.group).publish(HostSharing::default());
+        }
         self.redundancy.publish_election(ElectionSnapshot::default());
     }
 

@@ -28,8 +28,9 @@ mod reconcile;
 pub(crate) mod report;
 mod standalone;
 
+pub(crate) use health::watched_gateways;
 pub(crate) use manager::GroupManager;
-pub(crate) use reconcile::run_groups;
+pub(crate) use reconcile::{FORWARDING_TIME_AFTER_HANDOVER, run_groups};
 
 use address_conflicts::ConflictTracker;
 use drain::DrainState;
@@ -44,7 +45,7 @@ use tidegate_health::group::GroupHealth;
 use tidegate_health::report::ReadinessComparison;
 use tidegate_health::route_failover::RouteHandover;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
-use tidegate_sync::groups::{ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision};
+use tidegate_sync::groups::{ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision, SharingState};
 use tokio::sync::watch;
 
 /// Time after which heartbeats omit a forwarding advertisement that has not been renewed. The ready file of a
@@ -114,6 +115,10 @@ impl ElectionSnapshot {
             && self.groups.iter().any(|group| group.address_announcement_seq != 0)
     }
 
+    pub(crate) fn is_sharing_standby(&self) -> bool {
+        self.groups.iter().any(|it| it.sharing == SharingState::Sharing)
+    }
+
     /// Returns a node's advertisement for a group.
     pub(crate) fn advert(&self, node: u16, id: GroupId) -> Option<&GroupAdvert> {
         let (_, adverts) = self.adverts_by_node.iter().find(|(from, _)| *from == node)?;
@@ -132,6 +137,8 @@ pub(crate) struct RedundancyState {
     election_snapshot: watch::Sender<Arc<ElectionSnapshot>>,
     route_handovers: watch::Sender<Vec<RouteHandover>>,
     forwarding_advert: watch::Sender<(Option<ForwardingAdvert>, Now)>,
+    /// The groups whose virtual services this node relays to the active node.
+    pub(crate) relayed_groups: watch::Sender<Vec<GroupId>>,
     drain_state: DrainState,
     address_conflicts: ConflictTracker,
     group_change_notifier: GroupChangeNotifier,
@@ -147,6 +154,7 @@ impl RedundancyState {
             election_snapshot: watch::Sender::default(),
             route_handovers: watch::Sender::default(),
             forwarding_advert: watch::Sender::default(),
+            relayed_groups: watch::Sender::default(),
             drain_state: DrainState::load(&config.cluster.state_directory),
             address_conflicts: ConflictTracker::default(),
             group_change_notifier: GroupChangeNotifier::new(config),
@@ -237,6 +245,9 @@ impl RedundancyState {
     }
 
     fn publish_election(&self, snapshot: ElectionSnapshot) {
+        let relayed: Vec<GroupId> =
+            snapshot.groups.iter().filter(|it| it.relays_services).map(|it| it.group).collect();
+        self.relayed_groups.send_if_modified(|before| std::mem::replace(before, relayed) != *before);
         self.election_snapshot.send_if_modified(|before| {
             let changed = **before != snapshot;
             if changed {
@@ -244,6 +255,11 @@ impl RedundancyState {
             }
             changed
         });
+    }
+
+    /// Returns true if this node is active for a group, or shares its hosts.
+    pub(crate) fn carries_hosts(&self) -> bool {
+        self.election_snapshot.borrow().groups.iter().any(GroupStatus::carries_hosts)
     }
 
     /// Returns true if this node is active for any group.

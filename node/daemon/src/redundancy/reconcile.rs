@@ -28,7 +28,7 @@ const STARTUP_INTERFACES_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time to keep forwarding after a handover, so that hosts can learn the new active node. It covers two
 /// announcements.
-const FORWARDING_TIME_AFTER_HANDOVER: Duration = Duration::from_millis(250);
+pub(crate) const FORWARDING_TIME_AFTER_HANDOVER: Duration = Duration::from_millis(250);
 /// Evaluation interval while a standalone node waits to become active, or an uplink's carrier settles.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -165,6 +165,9 @@ async fn install_virtual_addresses(core: &NodeCore, addresses: &Arc<VirtualAddre
 
 /// Probes the monitored neighbours, because their reachability is unknown without traffic.
 fn probe_monitored_neighbours(core: &NodeCore, groups: &[RedundancyGroup], inputs: &HealthInputs<'_>) {
+    for (port, gateway) in super::watched_gateways(groups, inputs.forwarding) {
+        core.neighbour_resolver.request_probe(port, gateway);
+    }
     let monitors = groups.iter().flat_map(|group| &group.monitors);
     for monitor in monitors {
         if let HealthMonitor::Neighbour(address) = monitor
@@ -232,11 +235,11 @@ impl RedundancyState {
     /// addresses. Gives up after `SHUTDOWN_HANDOVER_TIMEOUT`.
     pub(crate) async fn hand_over_groups(&self) {
         let has_peers = !self.election_snapshot.borrow().adverts_by_node.is_empty();
-        if has_peers && self.is_active_for_any_group() {
+        if has_peers && self.carries_hosts() {
             self.drain_state.mark_shutting_down();
             let mut election = self.watch_election();
-            let all_released = election
-                .wait_for(|snapshot| snapshot.groups.iter().all(|group| group.address_announcement_seq == 0));
+            let all_released =
+                election.wait_for(|snapshot| snapshot.groups.iter().all(|group| !group.carries_hosts()));
             if tokio::time::timeout(SHUTDOWN_HANDOVER_TIMEOUT, all_released).await.is_ok() {
                 tokio::time::sleep(FORWARDING_TIME_AFTER_HANDOVER).await;
             }

@@ -12,7 +12,9 @@ use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::condition::Condition;
 use tidegate_health::service::ServiceStanding;
 use tidegate_rules::RedundancyGroup;
-use tidegate_sync::groups::{CandidateRank, ElectionPlace, ForwardingLoss, QuorumDecision, penalty};
+use tidegate_sync::groups::{
+    CandidateRank, ElectionPlace, ForwardingLoss, QuorumDecision, SharingState, penalty,
+};
 
 /// Returns this node's data for `group list`. `view` lists the live nodes, and is `None` on a standalone
 /// node.
@@ -43,6 +45,7 @@ pub(crate) fn group_list(
             has_manual_override: claim.is_manual_switchover,
             split_brain_possible: election.quorum_decision == QuorumDecision::PossibleSplitBrain
                 || election.is_active_without_quorum(),
+            balance: group.balanced_ports.iter().map(ToString::to_string).collect(),
             nodes: report_group_nodes(core, group, &local, &comparison, &election, view),
         }
     });
@@ -95,7 +98,14 @@ fn report_group_nodes(
         let in_sync = penalty.is_some() && in_sync(id);
         let problems = issues.iter().map(ToString::to_string).collect();
         let rank: Option<&CandidateRank> = CandidateRank::find(&local.candidate_ranks, group.id, id);
+        let sharing: SharingState = match election.advert(id, group.id) {
+            _ if group.balanced_ports.is_empty() || active_node == Some(id) => SharingState::Off,
+            _ if id == core.id() => election.group(group.id).map(|it| it.sharing).unwrap_or_default(),
+            advert => advert.map_or(SharingState::NoContact, |it| it.sharing),
+        };
         api::GroupNode {
+            sharing: sharing == SharingState::Sharing,
+            not_sharing_reason: sharing.obstacle().map(|(_, text)| text.to_owned()),
             node: name,
             election_place: penalty
                 .map(|it| ElectionPlace::new(ForwardingLoss::new(it, rank), it, priority, id)),
@@ -167,6 +177,13 @@ pub(crate) fn conditions(
                 .and_then(|it| preferred_node_note(it, health.inputs.preempt))
                 .map(Condition::NotOnPreferredNode),
         );
+        conditions.extend(details.iter().flat_map(|it| &it.nodes).filter_map(|it| {
+            let reason: &String = it.not_sharing_reason.as_ref()?;
+            Some(Condition::NotSharing(format!(
+                "node {} carries no hosts of group {group}: {reason}",
+                it.node
+            )))
+        }));
     }
     let excused = core
         .followers

@@ -137,6 +137,7 @@ impl NodeReplicationState {
     pub(crate) fn witnessed_groups(&self, names: &BTreeMap<u16, String>) -> Vec<GroupSummary> {
         let witnessed: Vec<GroupRoles> = lock(&self.witnessed_group_roles).clone();
         let summary = |roles: &GroupRoles| GroupSummary {
+            sharing: Vec::new(),
             id: roles.group_id.0,
             active_node: roles.active_node_id.map(|node| node_name(names, node)),
             standby_node: roles.standby_node_id.map(|node| node_name(names, node)),

@@ -254,7 +254,13 @@ mod tests {
             ..ActiveNodeClaim::default()
         };
         let advert = |priority: u8, health_penalty: u8| {
-            [GroupAdvert { group_id: GroupId(1), winning_claim, priority, health_penalty }]
+            [GroupAdvert {
+                group_id: GroupId(1),
+                winning_claim,
+                priority,
+                health_penalty,
+                sharing: Default::default(),
+            }]
         };
         let adverts = [advert(250, 0), advert(100, 0), advert(200, 0), advert(255, penalty::DRAINED)];
         // Each reachable node is given as its id and whether it is in sync.

@@ -139,6 +139,7 @@ pub(crate) fn group_summaries(groups: &GroupList) -> Vec<GroupSummary> {
         id: group.id,
         active_node: group.active_node.clone(),
         standby_node: failover_target(group).map(|target| target.node.clone()),
+        sharing: group.nodes.iter().filter(|it| it.sharing).map(|it| it.node.clone()).collect(),
     };
     groups.groups.iter().map(summary).collect()
 }
@@ -239,9 +240,7 @@ mod tests {
             priority: 100,
             role: role.into(),
             in_sync,
-            problems: Vec::new(),
-            readiness_issues: Vec::new(),
-            election_place: None,
+            ..GroupNode::default()
         };
         let address = GroupAddress { interface: "inside".to_owned(), address: "10.0.2.1".to_owned() };
         let group = GroupDetails {
@@ -334,6 +333,7 @@ mod tests {
     #[test]
     fn summary_names_active_node_and_standby() {
         let summary = |standby: Option<&str>| GroupSummary {
+            sharing: Vec::new(),
             id: 1,
             active_node: Some("a".to_owned()),
             standby_node: standby.map(str::to_owned),

@@ -163,6 +163,11 @@ metrics_by_topic! {
         group_held(group);
         /// A number that increases by one whenever the redundancy group changes its active node.
         group_claim(group);
+        /// 1 while this node is a standby that carries a share of the group's hosts.
+        group_sharing(group);
+        /// 1 for the reason why this standby carries no hosts of a group with `balance`: `waiting`, `not_ready`,
+        /// `not_in_sync`, `no_contact`, `priority_zero` or `accepted_difference`.
+        group_not_sharing(group, reason);
         /// ARP, neighbour discovery, router discovery and ping replies that this node sent for virtual
         /// addresses.
         virtual_answers_total(worker);

@@ -18,6 +18,7 @@ use tidegate_dataplane::drops::DropCounters;
 use tidegate_dataplane::engine::AlgRefusal;
 use tidegate_dataplane::session::EndReason;
 use tidegate_sync::ageing::occupancy::SessionTableOccupancy;
+use tidegate_sync::groups::SharingState;
 use tidegate_workers::dataplane::DataplaneMetrics;
 use tidegate_workers::metrics::MetricsSnapshot;
 use tokio::sync::Mutex;
@@ -250,6 +251,11 @@ fn set_group_metrics(node: &Node) {
         let labels = [("group", id.as_str())];
         set_metric("group_held", &labels, f64::from(u8::from(group.address_announcement_seq != 0)));
         set_metric("group_claim", &labels, f64::from(group.active_node_claim.sequence_number));
+        set_metric("group_sharing", &labels, f64::from(group.sharing == SharingState::Sharing));
+        for obstacle in SharingState::ALL.into_iter().filter_map(SharingState::obstacle) {
+            let applies: bool = group.sharing.obstacle() == Some(obstacle);
+            set_metric("group_not_sharing", &[labels[0], ("reason", obstacle.0)], f64::from(applies));
+        }
     }
 }
 

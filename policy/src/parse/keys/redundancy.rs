@@ -25,7 +25,8 @@ crate::table_keys! {
         /// If `true`, a node with a higher priority takes the group back from the current active node.
         "preempt": Boolean, Literal("false"), format 1;
         /// Hold-down time in seconds. A higher-priority node waits this long before it preempts the active
-        /// node. A failed monitor (health check) must also pass for this long before it counts as recovered.
+        /// node, and a standby before it shares hosts. A failed monitor (health check) must also pass for this long
+        /// before it counts as recovered.
         "hold_s": Integer(0, 3600), Literal("10"), format 1;
         /// Up to 16 additional health checks that can [trigger a
         /// failover](../operating/failover.md#failover-triggers). The interfaces named in
@@ -34,6 +35,9 @@ crate::table_keys! {
         /// If `true`, the active node sends IPv6 router advertisements on each port that has a link-local
         /// virtual address. Give the LANs such an address, but not the providers' networks.
         "advertise": Boolean, Literal("false"), format 1;
+        /// The ports whose hosts are [spread over the healthy nodes](../operating/active-active.md#one-gateway-address).
+        /// Each needs 1 to 16 of the group's `addresses`, and only one group can balance it.
+        "balance": Texts("port names"), Optional, format 10;
     }
 
     /// Each monitor has one of these keys, as in `monitors = [{ port = "uplink" }]`.

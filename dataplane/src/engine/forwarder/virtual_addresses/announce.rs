@@ -1,6 +1,7 @@
 //! Unsolicited announcements for virtual addresses: gratuitous ARP and neighbour advertisements after this
 //! node takes over a redundancy group, and periodic router advertisements. Only the first worker sends them.
 
+use super::sharing::InvitationWalk;
 use super::{ROUTER_LIFETIME_S, VirtualAddressState, write_router_advert};
 use crate::addr::Mac;
 use crate::engine::{Forwarder, ShardState};
@@ -42,6 +43,10 @@ pub(super) struct AnnouncementProgress {
     up_ports: Vec<(PortId, Mac)>,
     active_bond_members: Vec<u32>,
     route_generation: u32,
+    recall_number: u32,
+    /// True if these rounds only repeat earlier ones, so they must not recall any host.
+    is_periodic: bool,
+    invitation_walk: Option<InvitationWalk>,
 }
 
 impl AnnouncementProgress {
@@ -57,6 +62,9 @@ impl AnnouncementProgress {
             up_ports: Vec::new(),
             active_bond_members: Vec::new(),
             route_generation: 0,
+            recall_number: 0,
+            is_periodic: false,
+            invitation_walk: None,
         }
     }
 }
@@ -80,11 +88,17 @@ pub(super) fn rebuild_announcement_progress(
             .iter()
             .filter(is_group_router)
             .eq(after.router_adverts.iter().filter(is_group_router));
-        let unchanged =
-            existing.iter().find(|progress| progress.group == group && same_addresses && same_routers);
+        let is_still_balanced: bool = before
+            .balanced_ports
+            .iter()
+            .all(|(port, it)| *it != group || after.balanced_ports.get(port) == Some(it));
+        let unchanged = existing
+            .iter()
+            .find(|progress| progress.group == group && same_addresses && same_routers && is_still_balanced);
         // Address indices may have shifted, so restart the current round.
         unchanged.map_or(AnnouncementProgress::new(group, 0, Now(0)), |progress| AnnouncementProgress {
             next_address_index: 0,
+            invitation_walk: None,
             ..progress.clone()
         })
     };
@@ -122,6 +136,18 @@ impl Forwarder {
             self.probe_group_addresses(state, progress.group, configured);
             self.virtual_addresses.active_groups.record_address_probe_sent(progress.group, now);
         }
+        if !self.virtual_addresses.active_groups.is_sharing(progress.group, now)
+            || self.poll_link_change(state, progress, configured)
+        {
+            progress.invitation_walk = None;
+        } else {
+            self.invite_next_neighbour(
+                state,
+                progress.group,
+                progress.invitation_walk.get_or_insert_default(),
+                now,
+            );
+        }
         let active_groups = &self.virtual_addresses.active_groups;
         let Some(activation) = active_groups.activation_number(progress.group, now) else {
             if progress.activation_number != 0 && active_groups.is_retired(progress.group, now) {
@@ -141,7 +167,12 @@ impl Forwarder {
         }
         let is_exclusive = active_groups.is_exclusively_active();
         let has_link_changed = self.poll_link_change(state, progress, configured);
-        if has_link_changed || now.ms_since(progress.started_at) >= REANNOUNCE_INTERVAL_MS && is_exclusive {
+        let recall_number: u32 = active_groups.shared_hosts(progress.group).load().recall_number;
+        let must_recall: bool = std::mem::replace(&mut progress.recall_number, recall_number)
+            != recall_number
+            || has_link_changed;
+        if must_recall || now.ms_since(progress.started_at) >= REANNOUNCE_INTERVAL_MS && is_exclusive {
+            progress.is_periodic = !must_recall;
             (progress.started_at, progress.next_round, progress.next_address_index) = (now, 0, 0);
         }
         if has_link_changed {
@@ -152,7 +183,9 @@ impl Forwarder {
             .is_some_and(|due_ms| now.ms_since(progress.started_at) >= *due_ms)
         {
             for (index, entry) in configured.addresses.iter().enumerate().skip(progress.next_address_index) {
-                if entry.group == progress.group && !self.announce_address(state, entry) {
+                let is_skipped: bool =
+                    progress.is_periodic && self.virtual_addresses.is_shared(entry.group, entry.port);
+                if entry.group == progress.group && !is_skipped && !self.announce_address(state, entry) {
                     progress.next_address_index = index;
                     return;
                 }
@@ -238,24 +271,38 @@ impl Forwarder {
     }
 
     /// Queues gratuitous ARP or an unsolicited neighbour advertisement. Returns false if the outbox is too
-    /// full and the caller must retry. An unknown interface is skipped and returns true.
+    /// full and the caller must retry.
     fn announce_address(&mut self, state: &mut ShardState, entry: &VirtualAddress) -> bool {
-        let Some(own_mac) = state.routes.port(entry.port).map(|info| info.mac) else { return true };
-        if self.outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 {
-            return false;
+        let has_room: bool = self.outbox.free_packet_slots() >= OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2;
+        if has_room {
+            self.queue_announcement(state, entry, None);
         }
-        let (port, address) = (entry.port, entry.address);
-        let sent = if address.is_v4() {
-            let mut send =
-                |form| self.outbox.push(port, |out| build::gratuitous_arp(out, address, own_mac, form));
-            u64::from(send(GratuitousArpKind::Request)) + u64::from(send(GratuitousArpKind::Reply))
-        } else {
-            u64::from(
-                self.outbox.push(port, |out| build::neighbour_advertisement(out, address, own_mac, None)),
-            )
+        has_room
+    }
+
+    /// Announces an address to one host, or else to all.
+    pub(super) fn queue_announcement(
+        &mut self,
+        state: &mut ShardState,
+        entry: &VirtualAddress,
+        host: Option<Mac>,
+    ) {
+        let Some(own_mac) = state.routes.port(entry.port).map(|info| info.mac) else { return };
+        let arp_forms: &[Option<GratuitousArpKind>] = match entry.address.is_v4() {
+            true => &[Some(GratuitousArpKind::Request), Some(GratuitousArpKind::Reply)],
+            false => &[None],
         };
-        state.counters.virtual_address_announcements += sent;
-        true
+        for form in arp_forms {
+            let is_sent: bool = self.outbox.push(entry.port, |out| {
+                let length: usize = match form {
+                    Some(form) => build::gratuitous_arp(out, entry.address, own_mac, *form),
+                    None => build::neighbour_advertisement(out, entry.address, own_mac, None, true),
+                }?;
+                host.into_iter().for_each(|mac| out[..6].copy_from_slice(&mac.0));
+                Some(length)
+            });
+            state.counters.virtual_address_announcements += u64::from(is_sent);
+        }
     }
 
     /// Queues a router advertisement. Returns false if the outbox is too full and the caller must retry.
@@ -269,8 +316,10 @@ impl Forwarder {
         if self.outbox.free_packet_slots() <= OUTBOX_SLOTS_RESERVED_FOR_REPLIES {
             return false;
         }
-        let sent =
-            self.outbox.push(router.port, |out| write_router_advert(out, router, own_mac, lifetime_s, None));
+        let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, router.port);
+        let sent = self.outbox.push(router.port, |out| {
+            write_router_advert(out, router, own_mac, has_mac_option, lifetime_s, None)
+        });
         state.counters.virtual_address_announcements += u64::from(sent);
         true
     }

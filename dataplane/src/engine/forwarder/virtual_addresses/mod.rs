@@ -6,6 +6,7 @@
 //! that were refused as transit traffic are parsed again.
 
 mod announce;
+mod sharing;
 
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
@@ -20,7 +21,7 @@ use crate::packet::rewrite::convert_to_echo_reply;
 use crate::packet::{Fragment, L4, NeighbourRequester, OnLinkControlMessage, Packet, build};
 use crate::route::{PortId, PortSet};
 use crate::time::Now;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
@@ -49,6 +50,8 @@ pub(in crate::engine) struct VirtualAddressState {
     /// Time at which `announcements` was last checked for due announcements.
     announcements_checked_at: Now,
     probe_mark: Option<[u8; 8]>,
+    /// The hosts that have asked the active node for their gateway, with the time at which to invite them.
+    pending_invitations: VecDeque<(Now, PortId, Mac)>,
 }
 
 impl VirtualAddressState {
@@ -112,6 +115,7 @@ impl Forwarder {
         sorted_index.sort_unstable();
         *last_claims = vec![None; configured.addresses.len()];
         *announcements = announce::rebuild_announcement_progress(announcements, &previous, configured);
+        self.virtual_addresses.allocate_invitations();
         self.withdraw_removed_router_adverts(state, &previous);
         previous
     }
@@ -138,7 +142,8 @@ impl Forwarder {
     }
 
     /// Returns true if a live peer is active solely for groups without an address on the interface of `address`.
-    /// That peer has no public address of its own there, so it translates its hosts to this one.
+    /// That peer has no public address of its own there, so it translates its hosts to this one. A sharing standby may use
+    /// any address.
     pub(in crate::engine) fn is_address_borrowed_by_peer(&self, address: Addr) -> bool {
         let VirtualAddressState { active_groups, ports_by_group, .. } = &self.virtual_addresses;
         let groups_of_peers = || {
@@ -149,10 +154,11 @@ impl Forwarder {
         let has_address_on = |peer: u16, port: PortId| {
             groups_of_peers().any(|(node, ports)| node == peer && ports.contains(port))
         };
-        groups_of_peers().any(|(peer, ports)| {
-            let mut entries = self.virtual_addresses.entries_for_address(address);
-            entries.any(|(_, entry)| !ports.contains(entry.port) && !has_address_on(peer, entry.port))
-        })
+        self.are_hosts_shared()
+            || groups_of_peers().any(|(peer, ports)| {
+                let mut entries = self.virtual_addresses.entries_for_address(address);
+                entries.any(|(_, entry)| !ports.contains(entry.port) && !has_address_on(peer, entry.port))
+            })
     }
 
     /// Returns true if no other node can be active for this node's groups.
@@ -191,8 +197,8 @@ impl Forwarder {
             && is_ping_allowed_from(state, Some(ctx.zone), ctx.tuple.src)
     }
 
-    /// Answers a permitted ping of a virtual address for which this node is active. Returns `None` for any other
-    /// packet. The address may be on any interface, but the reply always leaves on the ingress interface.
+    /// Answers a permitted ping of a virtual address for which this node is active or stands in. Returns `None` for any
+    /// other packet. The address may be on any interface, but the reply always leaves on the ingress interface.
     #[inline]
     pub(in crate::engine) fn answer_virtual_address_ping<F: Frame>(
         &mut self,
@@ -201,9 +207,11 @@ impl Forwarder {
         ctx: &PacketContext,
         now: Now,
     ) -> Option<Verdict> {
-        (self.is_virtual_address_ping(state, ctx) && self.is_active_for_address(ctx.tuple.dst, now))
-            .then(|| answer_ping(&mut state.counters, frame, usize::from(ctx.packet.l4_offset)))
-            .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
+        (self.is_virtual_address_ping(state, ctx)
+            && (self.is_active_for_address(ctx.tuple.dst, now)
+                || self.virtual_addresses.stands_in_on(ctx.ingress_port)))
+        .then(|| answer_ping(&mut state.counters, frame, usize::from(ctx.packet.l4_offset)))
+        .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
     }
 
     /// Checks whether a frame that was refused as transit traffic concerns a virtual address on its ingress
@@ -218,7 +226,13 @@ impl Forwarder {
         now: Now,
     ) -> Verdict {
         let port = frame.port();
-        let verdict = match OnLinkControlMessage::parse(frame.data()) {
+        let message: Option<OnLinkControlMessage> = OnLinkControlMessage::parse(frame.data());
+        if let Some(verdict) =
+            message.and_then(|it| self.handle_for_sharing(state, port, frame.data(), it, now))
+        {
+            return verdict;
+        }
+        let verdict = match message {
             None => None,
             Some(OnLinkControlMessage::AddressReply { address, mac }) => {
                 self.handle_address_claim(state, port, address, mac, false, now)
@@ -253,7 +267,6 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         let (_, entry) = self.virtual_addresses.find_on_port(port, target)?;
-        let own_mac = state.routes.port(port)?.mac;
         if !self.virtual_addresses.is_active(&entry, now) {
             return Some(DROP_WITHOUT_REPLY);
         }
@@ -264,9 +277,22 @@ impl Forwarder {
                 now,
             );
         }
-        Some(self.queue_on_link_reply(state, port, |out| match target.is_v4() {
+        self.reply_with_own_mac(state, &entry, requester)
+    }
+
+    fn reply_with_own_mac(
+        &mut self,
+        state: &mut ShardState,
+        entry: &VirtualAddress,
+        requester: NeighbourRequester,
+    ) -> Option<Verdict> {
+        let (own_mac, target) = (state.routes.port(entry.port)?.mac, entry.address);
+        // All hosts receive the reply to an IPv6 probe.
+        let overrides: bool =
+            requester.address.is_some() || !self.virtual_addresses.is_shared(entry.group, entry.port);
+        Some(self.queue_on_link_reply(state, entry.port, |out| match target.is_v4() {
             true => build::arp_reply(out, target, own_mac, requester),
-            false => build::neighbour_advertisement(out, target, own_mac, Some(requester)),
+            false => build::neighbour_advertisement(out, target, own_mac, Some(requester), overrides),
         }))
     }
 
@@ -281,9 +307,10 @@ impl Forwarder {
         let configured = Arc::clone(&self.virtual_addresses.configured);
         let mut verdict = None;
         for router in configured.router_adverts.iter().filter(|router| router.port == port) {
+            let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, port);
             verdict = Some(match self.virtual_addresses.active_groups.activation_number(router.group, now) {
                 Some(_) => self.queue_on_link_reply(state, port, |out| {
-                    write_router_advert(out, router, mac, ROUTER_LIFETIME_S, Some(requester))
+                    write_router_advert(out, router, mac, has_mac_option, ROUTER_LIFETIME_S, Some(requester))
                 }),
                 None => verdict.unwrap_or(DROP_WITHOUT_REPLY),
             });
@@ -303,7 +330,8 @@ impl Forwarder {
         let (_, entry) = self.virtual_addresses.find_on_port(frame.port(), target)?;
         let port = state.routes.port(frame.port())?;
         let is_to_us = frame.data().starts_with(&port.mac.0)
-            && self.virtual_addresses.is_active(&entry, now)
+            && (self.virtual_addresses.is_active(&entry, now)
+                || self.virtual_addresses.stands_in_on(port.id))
             && is_ping_allowed_from(state, port.zone, source);
         Some(if is_to_us {
             answer_ping(&mut state.counters, frame, LINK_LOCAL_PING_L4_OFFSET)
@@ -377,12 +405,19 @@ fn write_router_advert(
     out: &mut [u8],
     router: &RouterAdvertConfig,
     mac: Mac,
+    has_mac_option: bool,
     lifetime_s: u16,
     requester: Option<NeighbourRequester>,
 ) -> Option<usize> {
     let RouterAdvertConfig { link_local_source, prefixes, deprecated_prefixes, .. } = router;
-    let router =
-        RouterAdvertisement { source: *link_local_source, mac, lifetime_s, prefixes, deprecated_prefixes };
+    let router = RouterAdvertisement {
+        source: *link_local_source,
+        mac,
+        has_mac_option,
+        lifetime_s,
+        prefixes,
+        deprecated_prefixes,
+    };
     build::router_advertisement(out, &router, requester)
 }
 

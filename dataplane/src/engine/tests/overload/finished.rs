@@ -159,7 +159,7 @@ fn survivor_reuses_held_ports_of_its_address() {
         let addresses = vec![VirtualAddress { group: GroupId(1), port: OUT, address: ip("192.0.2.1") }];
         lab.engine.forwarder.set_virtual_addresses(
             &mut lab.engine.shard_state,
-            Arc::new(VirtualAddresses { addresses, router_adverts: Vec::new() }),
+            Arc::new(VirtualAddresses { addresses, ..VirtualAddresses::default() }),
         );
         let last = dns_flow(OFFICE_HOST, RESOLVER, 0);
         let ports: Vec<u16> = crate::engine::forwarder::port_order::candidate_ports(

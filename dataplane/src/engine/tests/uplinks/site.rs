@@ -56,7 +56,7 @@ impl Site {
         let addresses = [(WAN1, PUBLIC_A[V4]), (WAN1, PUBLIC_C), (WAN2, PUBLIC_B[V4])]
             .map(|(port, address)| VirtualAddress { group: GROUP, port, address: ip(address) });
         let addresses =
-            Arc::new(VirtualAddresses { addresses: addresses.to_vec(), router_adverts: Vec::new() });
+            Arc::new(VirtualAddresses { addresses: addresses.to_vec(), ..VirtualAddresses::default() });
         let mut cluster = EngineCluster::with_policy(node_count, &policy);
         let mut active_groups = Vec::new();
         for node in 1..=node_count {

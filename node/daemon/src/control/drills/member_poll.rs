@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 /// Polling interval while a drill waits for a condition.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+use tidegate_sync::groups::SharingState;
 
 /// Time to wait for the cluster to become healthy before a drill is refused.
 const CLUSTER_SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,6 +33,7 @@ async fn local_state(node: &Node) -> DrillNodeState {
         status: node.local_status(&metrics),
         faults: node.fault_injector.status(node.name()),
         active_groups: active_groups().map(|group| group.group.0).collect(),
+        may_share: election.groups.iter().any(|it| it.sharing != SharingState::Off),
         manually_moved_groups: active_groups()
             .filter(|group| group.active_node_claim.is_manual_switchover)
             .map(|group| group.group.0)

@@ -76,6 +76,7 @@ pub(in crate::control) async fn explain_local(
 ) -> ApiResult<HostExplanation> {
     let host = Addr::from(query.address);
     let mut steps = describe_host_route(&node, host);
+    steps.extend(super::balance::balance_step(&node, host));
     let block = address_lists::describe_blocked_prefix(&node.core.address_lists.active_lists(), &[host]);
     steps.extend(block.map(|description| ExplainStep { kind: "block".to_owned(), description, fails: true }));
     Ok(HostExplanation {

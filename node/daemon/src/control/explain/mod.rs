@@ -8,6 +8,7 @@
 //! | `past_policy` | Tracing under an earlier policy revision |
 //! | `local_delivery` | Traffic to the node itself |
 //! | `uplink` | The uplink through which a flow most likely arrives |
+//! | `balance` | The node that carries a host |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
 //! | `recent_failures` | The workers' records of recently failed flows |
@@ -15,6 +16,7 @@
 //! | `invalid_addresses` | Addresses that are invalid for transit traffic |
 
 mod address_lists;
+mod balance;
 pub(super) mod host;
 mod invalid_addresses;
 mod limits;
@@ -197,6 +199,7 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> ApiResult<Explanati
     }
     (explanation.node, explanation.node_id) = (node.name(), node.id());
     let tuple = flow.tuple;
+    explanation.steps.splice(..0, balance::balance_step(node, tuple.src));
     let drops_between_hosts =
         move |engine: &Engine| engine.forwarder.recent_drops_between([tuple.src, tuple.dst]);
     explanation.recent_drops = recent_failures::recent_drops(node, drops_between_hosts).await;

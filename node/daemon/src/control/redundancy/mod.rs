@@ -411,6 +411,8 @@ pub(super) async fn drain(
     let DrainRequest { drained, withdraw_if_alone } = request;
     let is_alone = || crate::health::collect(&node, None).conditions.contains(&Condition::Alone);
     let is_without_peer: bool = withdraw_if_alone && is_alone();
+    let mut election = node.redundancy.watch_election();
+    let was_sharing: bool = election.borrow().is_sharing_standby();
     let save_result = run_blocking(|| node.redundancy.set_drained(drained, is_without_peer));
     save_result.map_err(|error| {
         let directory = node.core.config.cluster.state_directory.display();
@@ -419,6 +421,10 @@ pub(super) async fn drain(
         ))
     })?;
     node.core.journal.record(JournalEvent::DrainChanged { is_drained: drained, cause: by });
+    if drained && was_sharing {
+        drop(timeout(TAKEOVER_TIMEOUT, election.wait_for(|it| !it.is_sharing_standby())).await);
+        sleep(crate::redundancy::FORWARDING_TIME_AFTER_HANDOVER).await;
+    }
     let started_at = Instant::now();
     loop {
         let DrainProgress { still_active_groups, target_readiness_problems, has_no_ready_failover_target }: DrainProgress =

@@ -120,8 +120,15 @@ fn render_group_box(group: &GroupDetails) -> String {
         None => (DiagramBoxHealth::Down, "<strong>No active node</strong>".to_owned()),
     };
     let standbys = group.nodes.iter().filter(|it| it.role == GroupRole::Standby);
-    let standbys: Vec<String> = standbys.map(|it| escape_for_html(&it.node)).collect();
+    let standbys: Vec<String> = standbys
+        .map(|it| escape_for_html(&it.node) + if it.sharing { " (sharing hosts)" } else { "" })
+        .collect();
     let standbys = if standbys.is_empty() { "none".to_owned() } else { standbys.join(", ") };
+    let not_sharing = group.nodes.iter().filter_map(|it| {
+        let text: String = format!("{} carries no hosts: {}", it.node, it.not_sharing_reason.as_ref()?);
+        Some(format!("<p class=\"muted\">{}</p>", escape_for_html(&text)))
+    });
+    let not_sharing: String = not_sharing.collect();
     let mut addresses = String::new();
     for port_addresses in group.addresses[..group.addresses.len().min(MAX_ADDRESSES_SHOWN)]
         .chunk_by(|a, b| a.interface == b.interface)
@@ -140,7 +147,7 @@ fn render_group_box(group: &GroupDetails) -> String {
         let _ = write!(addresses, "<li class=\"muted\">and {more} more</li>");
     }
     format!(
-        "<article class=\"{}\"><b>Group {}</b><p>{active}</p><p>Standby: {standbys}</p>\
+        "<article class=\"{}\"><b>Group {}</b><p>{active}</p><p>Standby: {standbys}</p>{not_sharing}\
          <ul>{addresses}</ul></article>\n",
         health.css_class(),
         group.id
@@ -236,9 +243,7 @@ mod tests {
             priority: 100,
             role,
             in_sync: true,
-            problems: Vec::new(),
-            election_place: None,
-            readiness_issues: Vec::new(),
+            ..GroupNode::default()
         };
         let nodes = vec![entry(active, GroupRole::Active), entry(standby, GroupRole::Standby)];
         GroupDetails { id, active_node: Some(active.to_owned()), nodes, ..GroupDetails::default() }

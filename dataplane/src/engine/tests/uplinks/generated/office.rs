@@ -38,7 +38,7 @@ impl Office {
         };
         let mut addresses = [(1, GROUP_1[V4]), (1, GROUP_1[V6]), (2, GROUP_2)].map(on_providers).concat();
         addresses.push(VirtualAddress { address: ip(PUBLIC_C), ..addresses[0] });
-        let addresses = Arc::new(VirtualAddresses { addresses, router_adverts: Vec::new() });
+        let addresses = Arc::new(VirtualAddresses { addresses, ..VirtualAddresses::default() });
         for lab in &mut site.cluster.nodes {
             lab.set_policy(&features.policy());
             lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, addresses.clone());

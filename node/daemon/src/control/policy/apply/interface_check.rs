@@ -18,6 +18,7 @@ use tidegate_policy::suggest::closest_name;
 use tidegate_policy::{
     DIAGNOSTICS_PER_SEVERITY_MAX, InterfaceReference, interface_references, wireguard_routed_prefixes,
 };
+use tidegate_rules::PolicyFile;
 
 /// A forwarding node and its interfaces.
 struct NodePorts {
@@ -74,6 +75,27 @@ pub(super) async fn check_node_interfaces(
         ))
         .with_diagnostics(diagnostics)),
     }
+}
+
+/// Returns a warning for each balanced interface that has a default route on this node.
+pub(super) fn check_balanced_uplinks(node: &Node, file: &str, policy: &PolicyFile) -> Vec<Diagnostic> {
+    let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
+    let balanced =
+        routes.ports().filter(|port| policy.groups.iter().any(|it| it.balanced_ports.contains(&port.name)));
+    let warnings = balanced.filter(|port| routes.has_uplink_on(port.id)).filter_map(|port| {
+        let reference =
+            interface_references(&policy.text).into_iter().find(|it| *it.interface_name == *port.name)?;
+        let message: String = format!(
+            "`balance` gains little on the uplink `{}`, because a router counts as one host",
+            port.name
+        );
+        let diagnostic = Diagnostic::error_at(file, reference.line_and_column, message);
+        Some(Diagnostic {
+            severity: Severity::Warning,
+            ..diagnostic.with_suggestion("balance only the LANs".to_owned())
+        })
+    });
+    warnings.collect()
 }
 
 async fn fetch_node_ports(node: &Arc<Node>) -> Vec<NodePorts> {

@@ -152,7 +152,8 @@ async fn check_against_nodes(
         check_node_interfaces(node, file, text, is_forced),
         check_wireguard_key(node, file, text, new_policy, is_forced)
     )?;
-    Ok([interface_warnings, key_warnings].concat())
+    Ok([interface_warnings, key_warnings, interface_check::check_balanced_uplinks(node, file, new_policy)]
+        .concat())
 }
 
 /// Returns the connections to this node's own services, for a member that is validating a policy change.

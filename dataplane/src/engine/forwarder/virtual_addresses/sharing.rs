@@ -1,0 +1,210 @@
+//! What a standby does for its share of the hosts on a balanced interface
+//! (`docs/internals/virtual-addresses.md#sharing-hosts`).
+
+use super::{DROP_WITHOUT_REPLY, VirtualAddressState};
+use crate::addr::{Addr, Mac};
+use crate::engine::{Forwarder, Frame, ShardState, Verdict};
+use crate::group::GroupId;
+use crate::packet::rewrite::prepare_for_relay;
+use crate::packet::{L4, OnLinkControlMessage, Packet};
+use crate::route::PortId;
+use crate::time::Now;
+use std::sync::Arc;
+use tidegate_rules::BALANCED_ADDRESSES_MAX;
+
+/// An invitation must arrive after the active node's reply.
+const INVITATION_DELAY_MS: u64 = 50;
+/// Further hosts wait for the next walk.
+const PENDING_INVITATIONS_MAX: usize = 256;
+/// Longer than the pauses between the rounds of an announcement, so that a host moves only once.
+const QUIET_TIME_MS: u64 = 2_500;
+/// The pause between walks doubles within these bounds, because a new standby is still learning its neighbours.
+const WALK_PAUSE_MS: (u64, u64) = (2_000, 60_000);
+
+/// The progress of inviting all known neighbours.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(super) struct InvitationWalk {
+    cursor: usize,
+    resume_at_ms: u64,
+    pause_ms: u64,
+}
+
+impl VirtualAddressState {
+    pub(super) fn allocate_invitations(&mut self) {
+        let is_needed: bool = !self.configured.balanced_ports.is_empty();
+        self.pending_invitations.clear();
+        self.pending_invitations.reserve_exact(if is_needed { PENDING_INVITATIONS_MAX } else { 0 });
+    }
+
+    fn balancing_group(&self, port: PortId) -> Option<GroupId> {
+        self.configured.balanced_ports.get(&port).copied()
+    }
+
+    /// Returns true if some hosts on `port` reach the group's addresses at a standby.
+    pub(super) fn is_shared(&self, group: GroupId, port: PortId) -> bool {
+        self.balancing_group(port) == Some(group) && self.active_groups.shared_hosts(group).is_shared()
+    }
+
+    /// Returns true if hosts on `port` may use this node instead of the active one. They do so until they are recalled.
+    pub(super) fn stands_in_on(&self, port: PortId) -> bool {
+        self.balancing_group(port).is_some_and(|group| self.active_groups.active_peer(group).is_some())
+    }
+}
+
+impl Forwarder {
+    /// Returns true if any standby shares hosts, so that an active node does not see all traffic.
+    #[inline]
+    pub(in crate::engine) fn are_hosts_shared(&self) -> bool {
+        let VirtualAddressState { configured, active_groups, .. } = &self.virtual_addresses;
+        configured.balanced_ports.values().any(|group| active_groups.shared_hosts(*group).is_shared())
+    }
+
+    pub(in crate::engine) fn are_hosts_shared_on(&self, port: PortId) -> bool {
+        self.virtual_addresses
+            .balancing_group(port)
+            .is_some_and(|group| self.virtual_addresses.is_shared(group, port))
+    }
+
+    pub(in crate::engine) fn is_sharing_standby(&self, now: Now) -> bool {
+        let VirtualAddressState { configured, active_groups, .. } = &self.virtual_addresses;
+        configured.balanced_ports.values().any(|group| active_groups.is_sharing(*group, now))
+    }
+
+    /// Returns a verdict unless the message also needs the handling of a group without `balance`.
+    pub(super) fn handle_for_sharing(
+        &mut self,
+        state: &mut ShardState,
+        port: PortId,
+        frame: &[u8],
+        message: OnLinkControlMessage,
+        now: Now,
+    ) -> Option<Verdict> {
+        let (address, sender, requester) = match message {
+            OnLinkControlMessage::AddressReply { address, mac } => (address, mac, None),
+            OnLinkControlMessage::AddressRequest { target, requester } => {
+                (target, requester.mac, Some(requester).filter(|_| !message.is_gratuitous(frame)))
+            }
+            _ => return None,
+        };
+        let addresses: &mut VirtualAddressState = &mut self.virtual_addresses;
+        let (_, entry) = addresses.find_on_port(port, address)?;
+        let is_balanced: bool = addresses.balancing_group(port) == Some(entry.group);
+        let is_broadcast: bool = frame[0] & 1 != 0;
+        // An invitation is no claim, and a switch may flood what another node exchanges with its hosts.
+        if is_balanced
+            && !is_broadcast
+            && (message.is_gratuitous(frame) || !frame.starts_with(&state.routes.port(port)?.mac.0))
+        {
+            return Some(DROP_WITHOUT_REPLY);
+        }
+        match requester {
+            None => addresses.active_groups.shared_hosts(entry.group).record_claim(
+                port,
+                sender,
+                is_balanced && is_broadcast,
+                now,
+            ),
+            Some(_) if !is_balanced || !addresses.active_groups.is_sharing(entry.group, now) => {}
+            Some(requester) if !is_broadcast => return self.reply_with_own_mac(state, &entry, requester),
+            Some(_) if addresses.pending_invitations.len() == PENDING_INVITATIONS_MAX => {}
+            Some(_) => {
+                addresses.pending_invitations.push_back((Now(now.0 + INVITATION_DELAY_MS), port, sender))
+            }
+        }
+        None
+    }
+
+    #[inline]
+    pub(in crate::engine) fn send_due_invitations(&mut self, state: &mut ShardState, now: Now) {
+        while let Some(&(due_at, port, host)) = self.virtual_addresses.pending_invitations.front()
+            && due_at <= now
+            && self.invite(state, port, host, now)
+        {
+            self.virtual_addresses.pending_invitations.pop_front();
+        }
+    }
+
+    pub(super) fn invite_next_neighbour(
+        &mut self,
+        state: &mut ShardState,
+        group: GroupId,
+        walk: &mut InvitationWalk,
+        now: Now,
+    ) {
+        let last_broadcast_at = self.virtual_addresses.active_groups.shared_hosts(group).last_broadcast_at();
+        if last_broadcast_at.is_some_and(|at| now.ms_since(at) < QUIET_TIME_MS) {
+            (walk.cursor, walk.resume_at_ms) = (0, 0);
+        } else if now.0 >= walk.resume_at_ms {
+            let Some((port, host, next)) = state.routes.next_neighbour(walk.cursor) else {
+                let pause_ms: u64 = (2 * walk.pause_ms).clamp(WALK_PAUSE_MS.0, WALK_PAUSE_MS.1);
+                *walk = InvitationWalk { cursor: 0, resume_at_ms: now.0 + pause_ms, pause_ms };
+                return;
+            };
+            if self.virtual_addresses.balancing_group(port) != Some(group)
+                || self.invite(state, port, host, now)
+            {
+                walk.cursor = next;
+            }
+        }
+    }
+
+    /// Invites `host` if it belongs to this node. Returns false if the caller must retry.
+    #[cold]
+    fn invite(&mut self, state: &mut ShardState, port: PortId, host: Mac, now: Now) -> bool {
+        let VirtualAddressState { active_groups, configured, .. } = &self.virtual_addresses;
+        let group: Option<GroupId> = self.virtual_addresses.balancing_group(port).filter(|group| {
+            let hosts = active_groups.shared_hosts(*group);
+            // A node that has never heard the active node here may be on another segment, and could not relay.
+            active_groups.is_sharing(*group, now)
+                && hosts.active_mac(port).is_some()
+                && hosts.load().invites(host)
+        });
+        let Some(group) = group else { return true };
+        if self.outbox.free_packet_slots() <= 2 * BALANCED_ADDRESSES_MAX {
+            return false;
+        }
+        for entry in Arc::clone(configured).addresses.iter().filter(|it| (it.group, it.port) == (group, port))
+        {
+            self.queue_announcement(state, entry, Some(host));
+        }
+        true
+    }
+
+    /// Passes a packet for a virtual service or the VPN gateway to the active node. It uses the arrival interface, so
+    /// that the packet keeps its zone.
+    #[inline]
+    pub(in crate::engine) fn relay_to_active_node<F: Frame>(
+        &self,
+        state: &ShardState,
+        frame: &mut F,
+        packet: &Packet,
+        now: Now,
+    ) -> Option<Verdict> {
+        if self.virtual_addresses.configured.balanced_ports.is_empty() {
+            return None;
+        }
+        let (port, destination): (PortId, Addr) = (frame.port(), packet.tuple.dst);
+        let (_, entry) = self.virtual_addresses.entries_for_address(destination).next()?;
+        let active_groups = &self.virtual_addresses.active_groups;
+        active_groups.active_peer(entry.group)?;
+        let request = match &packet.l4_info {
+            L4::IcmpError(error) => error.quoted_tuple.reversed(),
+            _ => packet.tuple,
+        };
+        if state.policy()?.virtual_service_for(&request).is_none()
+            && self.gateway_ingress_verdict(state, packet, now) != Some(DROP_WITHOUT_REPLY)
+        {
+            return None;
+        }
+        let mut groups = [entry.group].into_iter().chain(self.virtual_addresses.balancing_group(port));
+        let active_mac: Mac = groups.find_map(|it| {
+            active_groups.active_peer(it).and(active_groups.shared_hosts(it).active_mac(port))
+        })?;
+        // Two nodes that take each other for the active one must not pass the packet back and forth.
+        if frame.data()[6..12] == active_mac.0 {
+            return None;
+        }
+        prepare_for_relay(frame.data_mut(), packet, state.routes.port(port)?.mac, active_mac);
+        Some(Verdict::Transmit(port))
+    }
+}

@@ -1,0 +1,90 @@
+//! Tests what the nodes send on an interface with `balance`.
+
+use super::*;
+use crate::group::{HostSharing, SharingNodes};
+
+const GATEWAY: &str = "10.1.0.254";
+const PEER_MAC: Mac = Mac([2, 0xd, 0, 0, 0, 1]);
+
+/// Returns the standby that carries `host`, or else the active node.
+fn sharing_node(host: Option<Mac>) -> (VirtualAddressLab, HostSharing) {
+    let (mut node, nodes) = (VirtualAddressLab::new(), SharingNodes::from_iter([1, 2]));
+    let addresses = VirtualAddresses { balanced_ports: [(OUT, GROUP)].into(), ..default_addresses() };
+    node.lab.engine.forwarder.set_virtual_addresses(&mut node.lab.engine.shard_state, Arc::new(addresses));
+    let sharing = HostSharing { nodes, invites_as: host.and_then(|it| nodes.node_for(it)), recall_number: 0 };
+    node.active_groups.shared_hosts(GROUP).publish(sharing);
+    match host {
+        Some(_) => _ = node.receive(OUT, &announcement(BROADCAST_MAC)),
+        None => node.active_groups.activate(GROUP, 1),
+    }
+    node.active_groups.set_exclusively_active(true);
+    node.collect_announcements(4_000);
+    (node, sharing)
+}
+
+fn announcement(to: Mac) -> Vec<u8> {
+    arp(to, 1, (PEER_MAC, GATEWAY), (Mac::default(), GATEWAY))
+}
+
+fn refresh(to: Mac) -> Vec<u8> {
+    arp(to, 1, (HOST_MAC, "10.1.0.9"), (Mac::default(), GATEWAY))
+}
+
+fn frames_to(node: &mut VirtualAddressLab, to: Mac, ms: u64) -> Vec<(PortId, Vec<u8>)> {
+    let frames = node.collect_announcements(ms).into_iter().map(|(_, port, frame)| (port, frame));
+    frames.filter(|(_, frame)| frame.starts_with(&to.0)).collect()
+}
+
+#[test]
+fn standby_invites_after_a_broadcast_request_and_answers_refreshes() {
+    let (mut node, _) = sharing_node(Some(HOST_MAC));
+    assert_eq!(node.receive(OUT, &refresh(BROADCAST_MAC)).1, []);
+    assert_eq!(frames_to(&mut node, HOST_MAC, 40), []);
+    assert_eq!(frames_to(&mut node, HOST_MAC, 20).len(), 4);
+    assert_eq!(node.receive(OUT, &refresh(port_mac(OUT))).1.len(), 1);
+
+    node.receive(OUT, &refresh(BROADCAST_MAC));
+    node.active_groups.shared_hosts(GROUP).publish(HostSharing::default());
+    assert_eq!(frames_to(&mut node, HOST_MAC, 100), []);
+    assert_eq!(node.receive(OUT, &refresh(port_mac(OUT))).1, []);
+}
+
+#[test]
+fn standby_invites_its_neighbours_once_announcements_have_ended() {
+    let (mut node, _) = sharing_node(Some(CLIENT_MAC));
+    node.receive(OUT, &announcement(BROADCAST_MAC));
+    assert_eq!(frames_to(&mut node, CLIENT_MAC, 2_400), []);
+    assert_ne!(frames_to(&mut node, CLIENT_MAC, 600), []);
+}
+
+#[test]
+fn active_node_ignores_invitations_and_flooded_refreshes() {
+    let (mut node, _) = sharing_node(None);
+    for frame in [announcement(HOST_MAC), announcement(port_mac(OUT)), refresh(PEER_MAC)] {
+        assert_eq!(node.receive(OUT, &frame), (VIRTUAL_ADDRESS_DROP, vec![]));
+    }
+    assert_eq!(node.take_conflicts(), []);
+    assert_eq!(node.active_groups.network_segment_observations(GROUP), Default::default());
+}
+
+#[test]
+fn only_a_recall_takes_hosts_from_the_standby() {
+    let (mut node, sharing) = sharing_node(None);
+    let ports: Vec<_> =
+        frames_to(&mut node, BROADCAST_MAC, 70_000).into_iter().map(|(port, _)| port).collect();
+    assert_eq!(ports, [IN; 8]);
+    let adverts: Vec<_> =
+        frames_to(&mut node, ALL_NODES_MAC, 140_000).into_iter().filter(|it| it.0 == OUT).collect();
+    assert!(
+        matches!(&adverts[..], [(_, it)] if (it[54], it[70]) == (134, 3)),
+        "a prefix is the first option"
+    );
+    assert_eq!(
+        node.receive(OUT, &solicitation("::", "fe80::1", 255)).1[0].1[58],
+        0x80,
+        "only the Router flag"
+    );
+
+    node.active_groups.shared_hosts(GROUP).publish(HostSharing { recall_number: 1, ..sharing });
+    assert!(frames_to(&mut node, BROADCAST_MAC, 1).iter().any(|(port, _)| *port == OUT));
+}
