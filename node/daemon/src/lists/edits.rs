@@ -153,7 +153,13 @@ async fn commit_batch(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<V
     match &cluster {
         _ if changes.is_empty() => {}
         Some(cluster) => {
-            propose_changes(core, cluster, changes, "the cluster", QUORUM_OPERATION_TIMEOUT).await?
+            propose_changes(core, cluster, changes, "the cluster", QUORUM_OPERATION_TIMEOUT).await?;
+            // The leader's answer can overtake its log entry, and the confirmations refer to this node's state.
+            cluster.linearizable_read(QUORUM_OPERATION_TIMEOUT).await.map_err(|error| {
+                ListError::NoQuorum(format!(
+                    "{error}; the change is committed, but this node may not have it yet"
+                ))
+            })?;
         }
         None => run_blocking(|| core.address_lists.store_list_changes(&changes))?,
     }
