@@ -126,12 +126,12 @@ pub(super) async fn await_lists_for_member(
 
 /// Returns the names of the `nodes` that carry traffic.
 ///
-/// With redundancy groups, those are the active nodes. Without groups, routers may send traffic to any node, and a
-/// node that has failed cannot be distinguished from one that is partitioned, so every node counts.
+/// With redundancy groups, those are the active and the sharing nodes. Without groups, routers may send traffic to any
+/// node, and a node that has failed cannot be distinguished from one that is partitioned, so every node counts.
 pub(super) fn nodes_carrying_traffic(node: &Node, nodes: &[UnansweredNode]) -> Vec<String> {
     let election: Arc<ElectionSnapshot> = node.redundancy.watch_election().borrow().clone();
     let may_be_active = |id: u16, group: &GroupStatus| match election.active_node(group.group, node.id()) {
-        Some(active) => active == id,
+        Some(active) => active == id || group.hosts.nodes.iter().any(|it| it == id),
         // The active node is unknown, and may be on the other side of a partition.
         None => true,
     };
