@@ -45,6 +45,9 @@ impl Forwarder {
         self.advance_address_list_scan(state, elapsed_ms);
         self.advance_uplink_loss_scan(state, elapsed_ms);
         self.unreachable_ports.end_unused_sessions(state);
+        if elapsed_ms > 0 && (!self.is_active_for_all_groups(state) || self.are_hosts_shared()) {
+            state.reset_queue.last_standby_at = now;
+        }
         match state.sweep_cursor.take_scan_budget(elapsed_ms, state.sessions.slot_high_water_mark()) {
             0 => {}
             slot_count => self.sweep_slots(state, slot_count, now),
@@ -53,9 +56,6 @@ impl Forwarder {
     }
 
     fn sweep_slots(&mut self, state: &mut ShardState, slot_count: u32, now: Now) {
-        if !self.is_active_for_all_groups(state) || self.are_hosts_shared() {
-            state.reset_queue.last_standby_at = now;
-        }
         let mut found: ArrayVec<SlotId, MAX_SESSIONS_PER_SWEEP_STEP> = ArrayVec::new();
         let first_slot: u32 = state.sweep_cursor.next_slot();
         state.sessions.merge_offloaded_range(first_slot..first_slot.saturating_add(slot_count));

@@ -139,6 +139,18 @@ fn connection_routed_through_isolated_standby_is_not_reset() {
 }
 
 #[test]
+fn first_connection_is_reset_after_immediate_takeover() {
+    let mut c = pair_with_groups(1);
+    c.wait_ms(2_000);
+    connect(c.node(1), 0);
+    c.wait_ms(200);
+    c.partition();
+    activate_groups(c.node(2), 1, true);
+    c.node(2).wait_ms(19_000);
+    assert!(drain_resets(c.node(2), 0).starts_with(&EXPECTED_RESETS));
+}
+
+#[test]
 fn active_node_resets_what_expired_on_isolated_peer() {
     let mut c = pair_with_groups(1);
     connect(c.node(1), 0);
