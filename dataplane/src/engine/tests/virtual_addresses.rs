@@ -398,6 +398,33 @@ fn takeover_announces_addresses_while_active() {
     assert!(node.collect_announcements(1).iter().any(|(_, _, frame)| frame[28..] == new));
 }
 
+#[test]
+fn takeover_asks_the_gateways_on_each_port() {
+    let mut node = VirtualAddressLab::new();
+    let mut routes = SnapshotBuilder::new(99);
+    node.lab.engine.shard_state.routes.ports().for_each(|port| _ = routes.port(port.clone()));
+    let others = (1..100).map(|n| (format!("10.9.{n}.0/24"), format!("10.1.0.{n}")));
+    let defaults = [("0.0.0.0/0", "10.1.0.200"), ("::/0", "fe80::99")];
+    for (prefix, gateway) in others.chain(defaults.map(|(prefix, via)| (prefix.into(), via.into()))) {
+        let hop = NextHop { port: Some(OUT), gateway: Some(ip(&gateway)), weight: 1, mtu: None };
+        routes.add_route(prefix.parse().unwrap(), Route::Via(vec![hop]));
+    }
+    node.lab.engine.shard_state.set_routes(Arc::new(routes.build()));
+    assert_eq!(node.collect_announcements(100), []);
+    node.active_groups.activate(GROUP, 1);
+    let sent = node.collect_announcements(50);
+    let mac = port_mac(OUT);
+    let solicitation = neighbour_message(135, 0, "fe80::99", &mac_option(1, mac));
+    for request in [
+        arp(BROADCAST_MAC, 1, (mac, "10.1.0.254"), (Mac::default(), "10.1.0.200")),
+        icmpv6([mac, Mac([0x33, 0x33, 0xff, 0, 0, 0x99])], ["fd01::fe", "ff02::1:ff00:99"], 255, &solicitation),
+    ] {
+        assert!(sent.contains(&(0, OUT, request)));
+    }
+    let arp_count = |on| sent.iter().filter(|(_, port, frame)| *port == on && frame[12..14] == [8, 6]).count();
+    assert_eq!([OUT, IN].map(arp_count), [2 + 8, 2]);
+}
+
 /// Fails if a neighbour behind an interface that had no carrier is never notified of a takeover, or if a node
 /// keeps announcing although another node may also be active.
 #[test]

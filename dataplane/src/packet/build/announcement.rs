@@ -66,17 +66,21 @@ pub fn gratuitous_arp(out: &mut [u8], address: Addr, own_mac: Mac, form: Gratuit
     write_arp_frame(out, operation, [own_mac, Mac([0xff; 6])], v4, (target_mac, v4))
 }
 
-/// Writes an ARP probe or neighbour solicitation for `address`. The source address is unspecified, so hosts
+/// Writes an ARP request or neighbour solicitation for `address`. Without a `sender`, it is a probe, so hosts
 /// do not update their neighbour caches (RFC 5227 section 2.1.1, RFC 4861 section 7.2.3).
-pub fn address_probe(out: &mut [u8], address: Addr, own_mac: Mac) -> Option<usize> {
+pub fn address_request(out: &mut [u8], address: Addr, sender: Option<Addr>, own_mac: Mac) -> Option<usize> {
     if let Some(v4) = address.to_v4() {
-        return write_arp_frame(out, ARP_REQUEST, [own_mac, Mac([0xff; 6])], [0; 4], (Mac::default(), v4));
+        let sender = sender.map_or(Some([0; 4]), Addr::to_v4)?;
+        return write_arp_frame(out, ARP_REQUEST, [own_mac, Mac([0xff; 6])], sender, (Mac::default(), v4));
     }
     let group = Addr(SOLICITED_NODE_PREFIX << 24 | address.0 & 0xff_ffff);
-    let mut message = [0; 24];
+    let mut message = [0; 32];
     message[0] = NEIGHBOUR_SOLICITATION;
-    message[8..].copy_from_slice(&address.0.to_be_bytes());
-    write_icmpv6_frame(out, [own_mac, Mac::for_multicast_group(group)], [Addr(0), group], &mut message)
+    message[8..24].copy_from_slice(&address.0.to_be_bytes());
+    message[24..26].copy_from_slice(&[OPTION_SOURCE_MAC, 1]);
+    message[26..].copy_from_slice(&own_mac.0);
+    let message = &mut message[..if sender.is_some() { 32 } else { 24 }];
+    write_icmpv6_frame(out, [own_mac, Mac::for_multicast_group(group)], [sender.unwrap_or(Addr(0)), group], message)
 }
 
 /// Writes an ARP frame. `macs` holds the source and destination MAC addresses.

@@ -11,7 +11,7 @@ mod icmp_error;
 mod reset;
 
 pub use announcement::{
-    DEPRECATED_PREFIX_LIFETIME_S, GratuitousArpKind, RouterAdvertisement, address_probe, arp_reply,
+    DEPRECATED_PREFIX_LIFETIME_S, GratuitousArpKind, RouterAdvertisement, address_request, arp_reply,
     gratuitous_arp, neighbour_advertisement, router_advertisement,
 };
 pub use fragments::{FragmentWriter, ipv4_fragments};

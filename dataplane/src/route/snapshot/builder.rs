@@ -36,6 +36,7 @@ impl SnapshotBuilder {
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
             uplinks: Vec::new(),
+            gateways: Default::default(),
             ipsec_policies: IpsecPolicies::default(),
             port_hashing: PortHashing::default(),
             active_bond_members: Vec::new(),
@@ -115,6 +116,7 @@ impl SnapshotBuilder {
         let uplink = UplinkGateway { port, gateway: Some(gateway), is_v4: gateway.is_v4(), is_up };
         self.add_to_routing_digest(uplink);
         self.0.uplinks.push(uplink);
+        self.register_gateway(Some(port), Some(gateway));
         self
     }
 
@@ -151,16 +153,30 @@ impl SnapshotBuilder {
         self
     }
 
-    fn register_hops(&mut self, table: &RouteTable) {
-        for entry in table.entries() {
-            entry.for_each_hop(|hop| hop.mtu.into_iter().for_each(|mtu| self.register_route_mtu(mtu)));
-        }
+    fn register_hops(&mut self, tables: &[RouteTable]) {
         for (default, is_v4) in default_prefixes() {
-            if let Some(entry) = table.entry(&default) {
+            for entry in tables.iter().filter_map(|table| table.entry(&default)) {
                 entry.for_each_hop(|hop| {
-                    self.0.default_route_ports.extend(hop.port.map(|port| (port, is_v4)))
+                    self.0.default_route_ports.extend(hop.port.map(|port| (port, is_v4)));
+                    self.register_gateway(hop.port, hop.gateway);
                 });
             }
+        }
+        for entry in tables.iter().flat_map(RouteTable::entries) {
+            entry.for_each_hop(|hop| {
+                hop.mtu.into_iter().for_each(|mtu| self.register_route_mtu(mtu));
+                self.register_gateway(hop.port, hop.gateway);
+            });
+        }
+    }
+
+    fn register_gateway(&mut self, port: Option<PortId>, gateway: Option<Addr>) {
+        /// Each gateway adds a frame to every announcement of a virtual address.
+        const GATEWAYS_MAX: usize = 8;
+        let Some((port, gateway)) = port.zip(gateway) else { return };
+        let known = self.0.gateways.entry((port, gateway.is_v4())).or_default();
+        if known.len() < GATEWAYS_MAX && !known.contains(&gateway) {
+            known.push(gateway);
         }
     }
 
@@ -233,7 +249,7 @@ impl SnapshotBuilder {
 
     /// Finishes the snapshot, adding a duplicate of each tunnel adjacency for every tunnel zone.
     pub fn build(mut self) -> RouteSnapshot {
-        self.0.tables.clone().iter().for_each(|table| self.register_hops(table));
+        self.register_hops(&self.0.tables.clone());
         self.add_undeclared_uplinks();
         for (neighbour, adjacency) in self.0.neighbours.tunnel_adjacencies() {
             for zone in self.0.tunnels.zones.iter().copied().map(Some) {

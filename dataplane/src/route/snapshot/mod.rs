@@ -15,7 +15,7 @@ use crate::addr::{Addr, Mac, Tuple};
 use crate::drops::DropReason;
 use crate::names::ZoneId;
 use ipnet::IpNet;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -100,6 +100,8 @@ pub struct RouteSnapshot {
     /// for IPv6.
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
     pub(super) uplinks: Vec<UplinkGateway>,
+    /// A few gateways for each interface and family, with true for IPv4. Uplinks and default routes come first.
+    gateways: BTreeMap<(PortId, bool), Vec<Addr>>,
     ipsec_policies: IpsecPolicies,
     port_hashing: PortHashing,
     /// The ifindexes of the members that carry traffic, in all bonds.
@@ -130,6 +132,10 @@ impl RouteSnapshot {
     #[inline]
     pub fn port(&self, id: PortId) -> Option<&PortInfo> {
         self.ports.get(usize::from(id.0)).and_then(Option::as_ref)
+    }
+
+    pub(crate) fn gateways_on(&self, port: PortId, is_v4: bool) -> &[Addr] {
+        self.gateways.get(&(port, is_v4)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the interface's forwarding MTU if it is lower than the MTU of the link, so that hosts there may

@@ -240,7 +240,7 @@ impl Forwarder {
         for (index, entry) in group_addresses().enumerate() {
             let is_first = group_addresses().take(index).all(|earlier| earlier.port != entry.port);
             if let Some(own_mac) = state.routes.port(entry.port).filter(|_| is_first).map(|info| info.mac) {
-                self.outbox.push(entry.port, |out| build::address_probe(out, entry.address, own_mac));
+                self.outbox.push(entry.port, |out| build::address_request(out, entry.address, None, own_mac));
             }
         }
     }
@@ -270,14 +270,24 @@ impl Forwarder {
         }
     }
 
-    /// Queues gratuitous ARP or an unsolicited neighbour advertisement. Returns false if the outbox is too
-    /// full and the caller must retry.
+    /// Queues an announcement, and an ordinary request to each gateway, because some routers ignore announcements.
+    /// Returns false if the outbox is too full and the caller must retry.
     fn announce_address(&mut self, state: &mut ShardState, entry: &VirtualAddress) -> bool {
-        let has_room: bool = self.outbox.free_packet_slots() >= OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2;
-        if has_room {
-            self.queue_announcement(state, entry, None);
+        let routes = Arc::clone(&state.routes);
+        let gateways = routes.gateways_on(entry.port, entry.address.is_v4());
+        if self.outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 + gateways.len() {
+            return false;
         }
-        has_room
+        self.queue_announcement(state, entry, None);
+        for &gateway in gateways {
+            if !self.is_virtual_address_on(entry.port, gateway) {
+                let is_sent = self.outbox.push(entry.port, |out| {
+                    build::address_request(out, gateway, Some(entry.address), routes.port(entry.port)?.mac)
+                });
+                state.counters.virtual_address_announcements += u64::from(is_sent);
+            }
+        }
+        true
     }
 
     /// Announces an address to one host, or else to all.
