@@ -53,7 +53,19 @@ wire
 spawn net upstream dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --address=/example.net/192.0.2.80
 start_pair
 await "status misses the programs" status_has fw2 "no program listens at 10.1.0.12:53"
-for n in 1 2; do start_programs $n; done
+start_programs 1
+await "the standby is not redundant" status_has fw1 "no program answers for virtual service gateway at 10.1.0.1:53"
+not tg fw1 status --require redundant
+not tg fw1 cluster switchover --to fw2
+not tg fw1 node drain
+answers_from 1 10.1.0.1
+tg fw1 node accept service:gateway
+await "the drain continues" tg fw1 node drain
+tg fw1 node accept --again service:gateway
+tg fw1 node undrain
+switch_over 1 fw1
+ok "a standby without the programs stops a drain until that is accepted"
+start_programs 2
 await_healthy_pair
 answers_from 1 10.1.0.1
 await "the standby can use the address itself" resolves fw2 10.1.0.1

@@ -9,8 +9,8 @@ pub use tidegate_health::report::*;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AcceptRequest {
     /// Names of the differences between nodes to accept, each as `way:ZONE` (the routes to a zone),
-    /// `zone:PORT` or `mtu:PORT` (the zone or MTU of a `[[port]]`). If empty, the differences are only
-    /// listed.
+    /// `zone:PORT` or `mtu:PORT` (the zone or MTU of a `[[port]]`), or `service:NAME` (a virtual service). If
+    /// empty, the differences are only listed.
     #[serde(rename = "names", default)]
     pub difference_names: Vec<String>,
     /// Undo the acceptance, so that the differences count as problems again.

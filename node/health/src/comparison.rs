@@ -70,7 +70,12 @@ impl PeerComparator {
         let accepted: Vec<String> = self.accepted_names(local);
         let (accepted_differences, node_wide_issues) =
             self.debouncer.debounce(issues, now).into_iter().partition(|issue| issue.is_accepted(&accepted));
+        let mut unanswered_services = local.unanswered_services.clone();
+        for issues in unanswered_services.values_mut() {
+            issues.retain(|issue| !issue.is_accepted(&accepted));
+        }
         ReadinessComparison {
+            unanswered_services,
             node_wide_issues,
             accepted_differences,
             readiness_by_node: self.reports.clone(),

@@ -115,6 +115,7 @@ impl GroupHealthTracker {
                 .issues_by_group
                 .get(&group.id.0)
                 .is_some_and(|it| !new_issues_after_switchover(it, &issues).is_empty())
+                || is_drained && !is_shutting_down && lacks_virtual_service(report, group.id, comparison)
         };
         let less_ready = comparison.readiness_by_node.iter().filter(|(_, report)| is_less_ready(report));
         GroupHealth {
@@ -141,6 +142,13 @@ impl GroupHealthTracker {
             ranking,
         }
     }
+}
+
+/// Returns true if a virtual service of the group answers on this node, but not on the peer.
+fn lacks_virtual_service(peer: &NodeReadiness, group: GroupId, comparison: &ReadinessComparison) -> bool {
+    let [there, here] = [&peer.unanswered_services, &comparison.unanswered_services]
+        .map(|services| services.get(&group.0).map_or(&[][..], Vec::as_slice));
+    !new_issues_after_failover(there, here).is_empty()
 }
 
 /// Returns the penalty apart from a drain and an outdated policy. A failed interface is a failure only if the group

@@ -58,6 +58,12 @@ pub enum ReadinessIssue {
     NoMonitoredRoute { prefix: String },
     /// The service in a namespace has failed, or could not start.
     ServiceFailed { service: String, reason: String },
+    /// No program answers for a virtual service. This stops a drain or a switchover, but no automatic move.
+    NoVirtualService {
+        service: String,
+        /// The virtual address and port.
+        endpoint: String,
+    },
     /// Another node has a route through a zone, and this node does not. Backup default routes count too.
     NoRoute {
         prefix: String,
@@ -198,6 +204,7 @@ impl ReadinessIssue {
             Self::ServiceFailed { .. } => {
                 ("service_failed", Warning, Failure, "run `journalctl -u tidegate-service@NAME`")
             }
+            Self::NoVirtualService { .. } => ("no_virtual_service", Warning, Minor, "start the program"),
             Self::NoRoute { .. } => ("no_route", Warning, Minor, "compare `ip route` on the nodes"),
             Self::NoRuleRoute { .. } => (
                 "no_rule_route",
@@ -257,6 +264,7 @@ impl ReadinessIssue {
         Some(match self {
             ReadinessIssue::ZoneMismatch { port, .. } => format!("zone:{port}"),
             ReadinessIssue::SmallerMtu { port, .. } => format!("mtu:{port}"),
+            ReadinessIssue::NoVirtualService { service, .. } => format!("service:{service}"),
             ReadinessIssue::NoRoute { zone, .. }
             | ReadinessIssue::NoRuleRoute { zone, .. }
             | ReadinessIssue::NoRouteToHosts { zone, .. } => {
@@ -358,6 +366,11 @@ impl fmt::Display for ReadinessIssue {
             ReadinessIssue::ServiceFailed { service, reason } => {
                 write!(f, "service {service} has failed: {reason}")
             }
+            ReadinessIssue::NoVirtualService { service, endpoint } => write!(
+                f,
+                "no program answers for virtual service {service} at {endpoint} (start it, or run `tidegate node \
+                 accept service:{service}`)"
+            ),
             ReadinessIssue::NoNatPorts => f.write_str(
                 "the node cannot create new source NAT connections yet. Each node needs its own range of \
                  source ports, and normally gets one within a minute",

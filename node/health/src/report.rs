@@ -34,6 +34,10 @@ pub struct NodeReadiness {
     /// All issues for each redundancy group, by group ID.
     #[serde(rename = "groups")]
     pub issues_by_group: BTreeMap<u8, Vec<ReadinessIssue>>,
+    /// The virtual services that have no program and are not accepted, by group ID. They are separate from the other
+    /// issues, which affect elections and routes. Releases up to 0.7.0 ignore them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unanswered_services: BTreeMap<u8, Vec<ReadinessIssue>>,
     /// Names of the differences between nodes that an operator has accepted on the reporting node with `node
     /// accept`.
     #[serde(rename = "accepted")]
@@ -151,6 +155,8 @@ pub struct ReadinessComparison {
     pub node_wide_issues: Vec<ReadinessIssue>,
     /// Differences between this node and its peers that an operator has accepted.
     pub accepted_differences: Vec<ReadinessIssue>,
+    /// This node's value of [`NodeReadiness::unanswered_services`].
+    pub unanswered_services: BTreeMap<u8, Vec<ReadinessIssue>>,
     /// The readiness that other nodes last reported, including nodes that have since failed.
     pub readiness_by_node: BTreeMap<u16, NodeReadiness>,
     pub nodes_with_recent_report: BTreeSet<u16>,

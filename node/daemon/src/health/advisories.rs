@@ -2,7 +2,7 @@
 
 use crate::node::Node;
 use crate::redundancy::report as group_report;
-use crate::services::virtual_services::{describe_missing_addresses, unanswered_services};
+use crate::services::virtual_services::{describe_missing_addresses, describe_unanswered_services};
 use crate::telemetry::log_queue;
 use tidegate_api as api;
 use tidegate_config::Config;
@@ -80,7 +80,7 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
     conditions.extend(foreign_tables.into_iter().map(|table| Condition::ForeignForwardChain { table }));
     if let Some(policy) = node.core.policy.active_policy().filter(|_| !node.is_witness()) {
         conditions.extend(
-            unanswered_services(&node.core, &policy.policy_file)
+            describe_unanswered_services(&node.core, &policy.policy_file)
                 .into_iter()
                 .map(Condition::VirtualServiceDown),
         );

@@ -15,6 +15,7 @@ use crate::member_client::{MemberRequestError, RemoteMember};
 use crate::node::Node;
 use crate::ports::down_cause;
 use crate::redundancy::ElectionSnapshot;
+use crate::services::virtual_services::unanswered_services_by_group;
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
 use session_routes::MissingRouteScanner;
@@ -115,7 +116,10 @@ impl ReadinessChecker {
             });
         }
         self.update_route_failover(node).await;
-        let local: NodeReadiness = local_readiness(node);
+        let core = node.core.clone();
+        let scan = tokio::task::spawn_blocking(move || unanswered_services_by_group(&core));
+        let unanswered_services = scan.await.unwrap_or_default();
+        let local = NodeReadiness { unanswered_services, ..local_readiness(node) };
         let policy = node.core.policy.active_policy();
         let zones: Vec<String> =
             policy.iter().flat_map(|it| it.policy.zones()).map(|zone| zone.name.to_string()).collect();
@@ -243,6 +247,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             .map(|(revision, _)| revision),
         issues: current_node_wide_issues(node),
         issues_by_group: groups.iter().map(|(id, it)| (id.0, it.issues.clone())).collect(),
+        unanswered_services: node.redundancy.readiness_comparison().unanswered_services.clone(),
         accepted_differences: node.accepted_peer_differences.names(),
         addresses: update
             .forwarding_state

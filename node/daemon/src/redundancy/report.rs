@@ -71,7 +71,7 @@ fn report_group_nodes(
     let active_node = election.active_node(group.id, core.id());
     let in_sync = |id: u16| view.is_none_or(|view| view.in_sync_nodes().iter().any(|b| b.node == id));
     let to_group_node = |(id, name): (u16, String)| {
-        let (penalty, issues) = match id == core.id() {
+        let (penalty, mut issues) = match id == core.id() {
             true => {
                 let inputs = local.election_inputs.iter().find(|inputs| inputs.group == group.id);
                 (inputs.map(|inputs| inputs.health_penalty), local.issues(group.id).to_vec())
@@ -88,6 +88,11 @@ fn report_group_nodes(
                 )
             }
         };
+        let services = match id == core.id() {
+            true => Some(&comparison.unanswered_services),
+            false => penalty.and(comparison.readiness_by_node.get(&id)).map(|report| &report.unanswered_services),
+        };
+        issues.extend(services.and_then(|by_group| by_group.get(&group.id.0)).into_iter().flatten().cloned());
         let priority = group.priority_of(&name);
         let role = match penalty {
             None => GroupRole::Unreachable,

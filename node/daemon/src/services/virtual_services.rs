@@ -4,6 +4,7 @@
 use crate::core::NodeCore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use tidegate_api::ReadinessIssue;
 use tidegate_config::local_sockets::list_sockets;
 use tidegate_dataplane::addr::proto;
 use tidegate_netlink::conntrack::forget_udp_flows;
@@ -68,8 +69,14 @@ pub(crate) fn describe_missing_addresses(core: &NodeCore, file: &PolicyFile) -> 
     notices.collect()
 }
 
-/// Describes each application of a service for which nothing listens at one of its addresses.
-pub(crate) fn unanswered_services(core: &NodeCore, file: &PolicyFile) -> Vec<String> {
+/// An application of a service for which nothing listens at one of its addresses.
+struct Unanswered<'a> {
+    name: &'a str,
+    endpoint: SocketAddr,
+    local: Option<SocketAddr>,
+}
+
+fn find_unanswered<'a>(core: &NodeCore, file: &'a PolicyFile) -> Vec<Unanswered<'a>> {
     if file.virtual_services.is_empty() {
         return Vec::new();
     }
@@ -85,14 +92,32 @@ pub(crate) fn unanswered_services(core: &NodeCore, file: &PolicyFile) -> Vec<Str
         if local.is_some_and(|local| sockets.iter().any(|it| it.listens_at(*local))) {
             answered.insert(key);
         } else {
-            unanswered.insert(key, local);
+            let endpoint = SocketAddr::new(endpoint.address, endpoint.port);
+            unanswered.insert(key, Unanswered { name: &service.name, endpoint, local: local.copied() });
         }
     }
-    let messages = unanswered.into_iter().filter(|(key, _)| !answered.contains(key)).map(
-        |((name, _, address), local)| match local {
-            Some(local) => format!("virtual service {name}: no program listens at {local}"),
-            None => format!("virtual service {name}: this node has no address in the family of {address}"),
-        },
-    );
-    messages.collect::<BTreeSet<_>>().into_iter().collect()
+    unanswered.retain(|key, _| !answered.contains(key));
+    unanswered.into_values().collect()
+}
+
+pub(crate) fn describe_unanswered_services(core: &NodeCore, file: &PolicyFile) -> BTreeSet<String> {
+    let messages = find_unanswered(core, file).into_iter().map(|Unanswered { name, endpoint, local }| match local {
+        Some(local) => format!("virtual service {name}: no program listens at {local}"),
+        None => format!("virtual service {name}: this node has no address in the family of {}", endpoint.ip()),
+    });
+    messages.collect()
+}
+
+pub(crate) fn unanswered_services_by_group(core: &NodeCore) -> BTreeMap<u8, Vec<ReadinessIssue>> {
+    let mut issues = BTreeMap::<u8, Vec<ReadinessIssue>>::new();
+    let Some(policy) = core.policy.active_policy() else { return issues };
+    for Unanswered { name, endpoint, .. } in find_unanswered(core, &policy.policy_file) {
+        for group in policy.policy.groups() {
+            if group.virtual_addresses.iter().any(|(_, address)| *address == endpoint.ip()) {
+                let issue = ReadinessIssue::NoVirtualService { service: name.to_owned(), endpoint: endpoint.to_string() };
+                issues.entry(group.id.0).or_default().push(issue);
+            }
+        }
+    }
+    issues
 }

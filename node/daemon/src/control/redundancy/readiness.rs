@@ -26,13 +26,13 @@ pub(in crate::control) async fn accept_node_differences(
     let is_valid_name = |name: &String| {
         let parts =
             name.split_once(':').filter(|(_, subject)| !subject.is_empty() && !subject.contains('\n'));
-        parts.is_some_and(|(kind, _)| ["zone", "mtu", "way"].contains(&kind))
+        parts.is_some_and(|(kind, _)| ["zone", "mtu", "way", "service"].contains(&kind))
     };
     if let Some(name) = names.iter().find(|name| !is_valid_name(name)) {
         return Err(ApiError::usage(format!(
             "invalid argument `{name}`: name the difference between the nodes that you want to accept\n  \
-             help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, or `way:ZONE` for \
-             the route to a zone. `tidegate status` shows the exact names"
+             help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, `way:ZONE` for \
+             the route to a zone, or `service:NAME` for a virtual service. `tidegate status` shows the exact names"
         )));
     }
     if !names.is_empty() {
@@ -51,6 +51,7 @@ pub(in crate::control) async fn accept_node_differences(
     }
     let accepted = node.accepted_peer_differences.names();
     let mut unaccepted = current_node_wide_issues(&node);
+    unaccepted.extend(node.redundancy.readiness_comparison().unanswered_services.values().flatten().cloned());
     unaccepted.retain(|issue| issue.accept_command_argument().is_some_and(|name| !accepted.contains(&name)));
     Ok(AcceptReply { node: node.name(), accepted_differences: accepted, unaccepted })
 }
