@@ -96,8 +96,10 @@ for n in 2 1; do
   answers_from $((3 - n)) 10.1.0.2
 done
 first=$(lease 1)
+not on host timeout 1 bash -c ": <>/dev/tcp/10.1.0.11/8001"
+on fw1 ip link set eth2 down
+other=$(lease 2)
 ip netns pids "$lab-fw1" | xargs kill -9 || true
 for address in 10.1.0.{1,2}; do answers_from 2 "$address"; done
-other=$(lease 2)
 [[ $other != "$first" && $(lease 1) = "$first" ]] || fail "fw2 does not know the $first"
-ok "two groups and the leases survive the loss of a node"
+ok "two groups and the leases survive the loss of a cable and of a node"

@@ -6,7 +6,7 @@ use crate::report::DiagnosticCollector;
 use crate::shadow;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use tidegate_rules::Matcher;
 use tidegate_rules::OLD_SERVER_ADDRESS_SET;
 use tidegate_rules::addr::proto;
@@ -32,6 +32,7 @@ pub(super) fn warn_and_find_shadowed_rules(
     warn_unused_objects(file, r);
     warn_empty_limits(file, r);
     warn_rule_nat_mismatches(file, r);
+    warn_forwards_to_virtual_services(file, r);
     warn_tftp_without_helper(file, r);
     shadowed
 }
@@ -196,6 +197,22 @@ fn warn_tftp_without_helper(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) 
                               from the server to its clients in another rule. Such a rule does not work for \
                               clients that share a source NAT address";
             r.warn(rule.text_offset, message, help.to_string());
+        }
+    }
+}
+
+fn warn_forwards_to_virtual_services(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    let names: BTreeMap<IpAddr, &str> =
+        file.virtual_services.iter().map(|(endpoint, service)| (endpoint.address, &*service.name)).collect();
+    for nat in &file.destination_nat {
+        if let Some(name) = nat.address.and_then(|address| names.get(&IpAddr::V4(address))) {
+            let message = format!(
+                "destination_nat `{}` forwards to the address of virtual_service `{name}`, which receives no translated \
+                 packets",
+                nat.name
+            );
+            let help = "forward to another host, or add the public virtual address to the service's `address`";
+            r.warn(nat.text_offset, message, help.to_owned());
         }
     }
 }

@@ -56,3 +56,13 @@ fn only_the_built_in_dhcp_server_needs_format_9() {
         assert_eq!(file.unwrap().key_needing_newest_format.unwrap().min_cluster_format, format);
     }
 }
+
+#[test]
+fn forward_to_a_service_is_only_a_warning() {
+    for (server, is_warned) in [("10.1.0.1", true), ("10.1.0.2", false)] {
+        let nat = forward_all_ports("a", server).replacen("10.1.0.1", "192.0.2.53", 1);
+        let result = check(&format!("{SERVICE}{nat}"), "p");
+        assert!(result.parsed_policy.is_some());
+        assert_eq!(result.warnings.iter().any(|warning| warning.message.contains("virtual_service `names`")), is_warned);
+    }
+}
