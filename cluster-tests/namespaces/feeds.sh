@@ -116,6 +116,15 @@ check_fail2ban() {
   await "both jails ban" has_blocks 2
   for node in fw1 fw2; do await "$node ends the open connections" has_no_session $node; done
   not connects 198.51.100.7
+  # After a crash, fail2ban adds only the missing block.
+  await "fail2ban saves its bans" python3 -c 'import sqlite3; assert len(list(sqlite3.connect("db").execute("select ip from bips"))) == 2'
+  kill -9 "$(cat pid)"
+  tg fw2 unblock 198.51.100.7 --why "fail2ban timed on $(uname -n)" >/dev/null
+  kept=$(tg fw2 block -o json | jq -r '.blocks[0].number')
+  fail2ban -x start
+  await "both bans are restored" awk '/Restore Ban / { bans++ } END { exit bans < 2 }' "$dir/fail2ban.log"
+  await "the missing block returns" has_blocks 2
+  [[ $(tg fw2 block) = *$kept* ]] || fail "a restored ban has replaced its block"
   tg fw2 block 198.51.100.7 --why "by hand" >/dev/null
   fail2ban unban 198.51.100.7
   await "the bans end" has_blocks 1
@@ -125,7 +134,7 @@ check_fail2ban() {
   kill -9 "${daemon[fw1]}"
   await "fw1 stops" not kill -0 "${daemon[fw1]}"
   fail2ban set timed banip 198.51.100.7 &
-  await "the third ban begins" awk '/ Ban / { bans++ } END { exit bans < 3 }' "$dir/fail2ban.log"
+  await "the third ban begins" awk '/] Ban / { bans++ } END { exit bans < 3 }' "$dir/fail2ban.log"
   start_daemon fw1
   await "the jail bans again" has_blocks 1
   await "fw1 becomes active" tg fw1 cluster switchover --if-needed --to fw1

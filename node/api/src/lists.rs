@@ -119,7 +119,7 @@ pub fn total_list_prefixes_max(format: u16) -> usize {
 }
 
 /// Request of `block ADDRESS`.
-#[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
+#[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct BlockRequest {
     /// The prefix to block, without host bits. Write a single address as `192.0.2.7/32`.
     #[schemars(with = "String")]
@@ -138,7 +138,16 @@ pub struct BlockRequest {
     /// timed block.
     #[serde(default)]
     pub if_needed: bool,
+    /// With `if_needed`, count only a block that has the same reason.
+    #[serde(default)]
+    pub same_reason: bool,
+    /// Refuse a new block if there are already 4,000.
+    #[serde(default)]
+    pub keep_reserve: bool,
 }
+
+/// The number of blocks from which [`BlockRequest::keep_reserve`] refuses another.
+pub const UNRESERVED_BLOCKS_MAX: usize = 4_000;
 
 /// Maximum length of a block's reason, in characters.
 const MAX_BLOCK_REASON_CHARS: usize = 200;

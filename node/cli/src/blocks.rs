@@ -15,7 +15,7 @@ pub(super) async fn run_block(
     yes: bool,
     arguments: BlockArgs,
 ) -> CommandResult {
-    let BlockArgs { prefix, duration, why: reason, if_needed } = arguments;
+    let BlockArgs { prefix, duration, why: reason, if_needed, same_reason, keep_reserve } = arguments;
     let Some(prefix) = prefix else {
         let blocks = client.get(request::Blocks).await?;
         let row = |it: &BlockInfo| {
@@ -45,6 +45,8 @@ pub(super) async fn run_block(
         reason: reason.unwrap_or_default(),
         allow_lockout: yes,
         if_needed,
+        same_reason,
+        keep_reserve,
     };
     print_block_change(output, &client.query(request::Block, &request).await?, "added")
 }

@@ -196,7 +196,7 @@ impl Restore<'_> {
             existing.iter().filter(|it| it.remaining_s.is_none()).map(|it| it.prefix).collect();
         let allow_lockout: bool = self.change.allow_lockout;
         for SavedBlock { prefix, reason } in blocks.iter().filter(|it| permanent.insert(it.prefix)).cloned() {
-            let block = BlockRequest { prefix, duration_s: None, reason, allow_lockout, if_needed: true };
+            let block = BlockRequest { prefix, reason, allow_lockout, if_needed: true, ..BlockRequest::default() };
             match self.client.query(request::Block, &block).await {
                 // Release 0.5.0 refuses a public NAT address with this message. Such a block stops no host.
                 Err(failure) if failure.message.contains("would not stop the hosts behind NAT") => {

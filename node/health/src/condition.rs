@@ -82,6 +82,10 @@ pub enum Condition {
     PolicyRolledBack(String),
     /// Blocks could not be written to disk.
     BlocksNotSaved(String),
+    /// There are at least 4,000 blocks, so [fail2ban](../operating/feeds.md#fail2ban) can add no more.
+    BlocksNearlyFull {
+        count: usize,
+    },
     /// Host names in an address list cannot be refreshed.
     StaleHostNames(String),
     /// An address list has not been replaced within its `max_age_s`.
@@ -413,6 +417,13 @@ impl Condition {
             Self::StaleHostNames(text) => {
                 reported("stale_host_names", Note, Nothing, text, "check the DNS servers")
             }
+            Self::BlocksNearlyFull { count } => own(
+                "blocks_nearly_full",
+                Note,
+                Nothing,
+                &format!("there are {count} blocks, so new bans from fail2ban are refused"),
+                "shorten the bans, or move them to an address list",
+            ),
             Self::ListOutdated { list } => reported(
                 "list_outdated",
                 Note,

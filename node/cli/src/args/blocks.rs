@@ -27,6 +27,12 @@ pub struct BlockArgs {
     /// given.
     #[arg(long, requires = "prefix")]
     pub if_needed: bool,
+    /// With --if-needed, count only a block that has the reason in --why.
+    #[arg(long, requires = "if_needed")]
+    pub same_reason: bool,
+    /// Refuse a new block if there are already 4,000, so that automatic bans leave room for operators.
+    #[arg(long, requires = "prefix")]
+    pub keep_reserve: bool,
 }
 
 fn parse_prefix(text: &str) -> Result<IpNet, &'static str> {

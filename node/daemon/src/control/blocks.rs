@@ -17,7 +17,7 @@ use std::time::Duration;
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{
-    BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UnblockRequest,
+    BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UNRESERVED_BLOCKS_MAX, UnblockRequest,
     validate_block,
 };
 use tidegate_sync::cluster::Command;
@@ -62,15 +62,33 @@ pub(super) async fn add_block(
     Operator(by): Operator,
     request: BlockRequest,
 ) -> ApiResult<BlockList> {
-    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed } = request;
+    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed, same_reason, keep_reserve } = request;
     validate_block(prefix, &reason).map_err(ApiError::usage)?;
     if duration_s == Some(0) {
         return Err(ApiError::usage("`--for` must be at least one second"));
     }
     check_members_not_blocked(&node, prefix)?;
     let nat_warnings: Vec<String> = check_block_of_public_address(&node, prefix, yes)?;
-    if if_needed && let Some((number, block)) = find_equivalent_block(&node, prefix, duration_s.is_some()) {
-        return confirm_existing_block(&node, number, block).await;
+    let active = node.core.address_lists.active_lists().blocked_prefixes;
+    let is_equivalent = |block: &Block| {
+        block.prefix == prefix
+            && (duration_s.is_some() || block.expires_unix_ms.is_none())
+            && (!same_reason || block.reason == reason)
+    };
+    if if_needed && let Some((number, block)) = active.iter().find(|(_, block)| is_equivalent(block)) {
+        // fail2ban repeats thousands of bans at its start, which must not each wait for an absent peer.
+        if same_reason && node.core.address_lists.is_address_block_committed(*number) {
+            let blocks = block_infos(&node, [(number, block)].into_iter());
+            return Ok(BlockList { blocks, changed: Some(false), ..BlockList::default() });
+        }
+        return confirm_existing_block(&node, *number, block.clone()).await;
+    }
+    if keep_reserve && active.len() >= UNRESERVED_BLOCKS_MAX {
+        return Err(ApiError::refused(format!(
+            "cannot block {prefix}: there are {} blocks, and `--keep-reserve` leaves the rest for operators\n  \
+             help: shorten the bans, or move them to an address list",
+            active.len()
+        )));
     }
     if !yes {
         check_operators_not_blocked(&node, &[prefix]).await?;
@@ -153,14 +171,6 @@ pub(super) async fn restore_blocks(
         }
     }
     Ok(response)
-}
-
-/// Returns an active block of exactly `prefix`. A timed block qualifies only if `may_expire` is true.
-fn find_equivalent_block(node: &Node, prefix: IpNet, may_expire: bool) -> Option<(u64, Block)> {
-    let blocks = node.core.address_lists.active_lists().blocked_prefixes;
-    let found: Option<(&u64, &Block)> =
-        blocks.iter().find(|(_, it)| it.prefix == prefix && (may_expire || it.expires_unix_ms.is_none()));
-    found.map(|(number, block)| (*number, block.clone()))
 }
 
 /// Reports a block that already exists, with the nodes that do not confirm that they enforce it.

@@ -54,6 +54,8 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
     let outdated =
         node.list_freshness.outdated_by_list(&node.core).into_iter().filter(|(_, is_outdated)| *is_outdated);
     conditions.extend(outdated.map(|(list, _)| Condition::ListOutdated { list }));
+    let count = node.core.address_lists.active_lists().blocked_prefixes.len();
+    conditions.extend((count >= api::UNRESERVED_BLOCKS_MAX).then_some(Condition::BlocksNearlyFull { count }));
     conditions.extend(log_queue::output_failure_message().map(Condition::LogOutputFailed));
     conditions.extend(node.flow_logs.conditions());
     conditions.extend(configuration_notices(node, details).into_iter().map(Condition::ConfigurationNotice));

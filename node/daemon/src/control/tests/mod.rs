@@ -1,6 +1,8 @@
 //! Tests the control socket with real engines and the real client.
 
 #[cfg(test)]
+mod blocks;
+#[cfg(test)]
 mod cluster;
 #[cfg(test)]
 mod groups;
