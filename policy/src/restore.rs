@@ -9,12 +9,12 @@ use crate::parse::lists::ADDRESS_LISTS_MAX;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use tidegate_rules::TEMPORARY_LIST_PREFIX;
 use toml::{Table, Value};
 
 /// The first line of every interim revision.
 pub const INTERIM_POLICY_HEADER: &str =
     "# An interim step of `tidegate policy restore`. If it stays active, restore again.\n";
-const TEMPORARY_LIST_PREFIX: &str = "tidegate-restore-";
 
 /// The entries of an address list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -35,6 +35,8 @@ pub struct PolicyAndLists {
 #[derive(Clone, Copy)]
 pub struct ListSupport {
     pub total_prefixes_max: usize,
+    /// The limit that also counts the temporary lists.
+    pub prefixes_with_copies_max: usize,
     pub total_hosts_max: usize,
     /// False for releases that accept entries only for a list that the active policy declares.
     pub fills_undeclared_lists: bool,
@@ -42,9 +44,11 @@ pub struct ListSupport {
 
 impl ListSupport {
     /// Returns true if the daemon can store all of `lists` at once.
-    pub fn can_store<'a>(&self, lists: impl Iterator<Item = &'a ListContents> + Clone) -> bool {
-        lists.clone().map(|it| it.prefixes.len()).sum::<usize>() <= self.total_prefixes_max
-            && lists.map(|it| it.hosts.len()).sum::<usize>() <= self.total_hosts_max
+    pub fn can_store<'a>(&self, lists: impl Iterator<Item = (&'a String, &'a ListContents)> + Clone) -> bool {
+        let permanent = lists.clone().filter(|(name, _)| !name.starts_with(TEMPORARY_LIST_PREFIX));
+        permanent.map(|(_, list)| list.prefixes.len()).sum::<usize>() <= self.total_prefixes_max
+            && lists.clone().map(|(_, list)| list.prefixes.len()).sum::<usize>() <= self.prefixes_with_copies_max
+            && lists.map(|(_, list)| list.hosts.len()).sum::<usize>() <= self.total_hosts_max
     }
 }
 
@@ -156,7 +160,7 @@ impl Planner<'_> {
                 !self.backup.lists.contains_key(*name) && **it != ListContents::default()
             });
         let mut steps = vec![RestoreStep::PauseTraffic(interim_text(&without_rules(&self.target)))];
-        if !self.support.can_store(self.backup.lists.values().chain(others.clone().map(|(_, it)| it))) {
+        if !self.support.can_store(self.backup.lists.iter().chain(others.clone())) {
             steps.extend(others.map(|(name, _)| empty_list(name)));
         }
         steps.extend(changed.keys().map(empty_list));
@@ -192,7 +196,7 @@ impl Planner<'_> {
         let mut lists: BTreeMap<&String, &ListContents> = self.current.lists.iter().collect();
         for (name, contents) in steps.iter().filter_map(RestoreStep::replaced_list) {
             lists.insert(name, contents);
-            self.support.can_store(lists.values().copied()).then_some(())?;
+            self.support.can_store(lists.iter().map(|(name, list)| (*name, *list))).then_some(())?;
         }
         lists.retain(|_, contents| **contents != ListContents::default());
         Some(lists)

@@ -17,7 +17,7 @@
 //! | 7 | `[[limit]]`; `fair_share` in `[limits]`; `limit` and `reverse_path` in `[[zone]]`; `limit` in `[[rule]]`. Fair share is off in earlier formats, because a policy could not disable it. State: the Raft index of the last operator change to lists and blocks; retired DNS addresses. Replication: the uplink in session records; resets of a WireGuard peer's handshake timestamp. |
 //! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
 //! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
-//! | 10 | `balance` in `[[group]]`. Heartbeats: the sharing state in group advertisements. |
+//! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -72,6 +72,8 @@ impl Format {
     pub const FIRST_WITH_RANKS_IN_ADVERTS: Format = Format(9);
     /// The format from which the address lists hold a million prefixes.
     pub const FIRST_WITH_LARGE_LISTS: Format = Format(9);
+    /// The format from which the temporary lists of a restore may exceed that limit.
+    pub const FIRST_WITH_ROOM_FOR_COPIES: Format = Format(10);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

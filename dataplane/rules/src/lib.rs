@@ -66,7 +66,7 @@ pub use group::{
 pub use idle_timeout::{PROTOCOLS_WITH_PORTS, port_ttl_precedence_key};
 pub use intervals::{RangesByFamily, ranges_by_family};
 pub use limits::{LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, SessionRate};
-pub use lists::{AddressListSnapshot, AddressRanges};
+pub use lists::{AddressListSnapshot, AddressRanges, TEMPORARY_LIST_PREFIX};
 pub use matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 pub use model::{
     Action, CLUSTER_POLICY_BYTES_MAX, KeyRequiringClusterFormat, LogSettings, MssSettings,

@@ -9,6 +9,9 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// Starts the name of a list's temporary copy during `policy restore`.
+pub const TEMPORARY_LIST_PREFIX: &str = "tidegate-restore-";
+
 /// A set of IPv4 and IPv6 addresses.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressRanges(RangesByFamily);

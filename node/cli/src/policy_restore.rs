@@ -31,6 +31,7 @@ use tokio::time::Instant;
 const BACKUP_BYTES_MAX: usize = 256 << 20;
 const LIST_SUPPORT: ListSupport = ListSupport {
     total_prefixes_max: TOTAL_LIST_PREFIXES_MAX,
+    prefixes_with_copies_max: TOTAL_LIST_PREFIXES_MAX,
     total_hosts_max: TOTAL_HOST_NAMES_MAX,
     fills_undeclared_lists: true,
 };
@@ -68,10 +69,10 @@ pub(super) async fn run_restore(
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
     let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
-    let total_prefixes_max: usize = total_list_prefixes_max(format);
+    let (total_prefixes_max, prefixes_with_copies_max) = total_list_prefixes_max(format);
     let support =
-        ListSupport { total_prefixes_max, fills_undeclared_lists: !is_older_daemon, ..LIST_SUPPORT };
-    if !support.can_store(wanted.lists.values()) {
+        ListSupport { total_prefixes_max, prefixes_with_copies_max, fills_undeclared_lists: !is_older_daemon, ..LIST_SUPPORT };
+    if !support.can_store(wanted.lists.iter()) {
         return Err(invalid(format!(
             "the lists hold {total_prefixes_max} prefixes until all members run release 0.7.0"
         )));
@@ -133,7 +134,7 @@ fn parse_backup(text: &str) -> Result<(PolicyBackup, PolicyAndLists), String> {
             return Err(format!("the list {name:?} has more than {LIST_PREFIXES_MAX} prefixes"));
         }
     }
-    if !LIST_SUPPORT.can_store(wanted.lists.values()) || backup.blocks.len() > BLOCKED_PREFIXES_MAX {
+    if !LIST_SUPPORT.can_store(wanted.lists.iter()) || backup.blocks.len() > BLOCKED_PREFIXES_MAX {
         return Err(format!(
             "a cluster holds at most {TOTAL_LIST_PREFIXES_MAX} list prefixes, {TOTAL_HOST_NAMES_MAX} host names \
              and {BLOCKED_PREFIXES_MAX} blocks"

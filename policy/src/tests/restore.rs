@@ -5,7 +5,7 @@ use ipnet::IpNet;
 use tidegate_rules::Action;
 
 const SUPPORT: ListSupport =
-    ListSupport { total_prefixes_max: 100, total_hosts_max: 10, fills_undeclared_lists: true };
+    ListSupport { total_prefixes_max: 100, prefixes_with_copies_max: 100, total_hosts_max: 10, fills_undeclared_lists: true };
 
 fn host(number: u8) -> IpNet {
     std::net::IpAddr::from([192, 0, 2, number]).into()
@@ -68,7 +68,7 @@ fn restore(current: &PolicyAndLists, backup: &PolicyAndLists, support: ListSuppo
             RestoreStep::AwaitHostNames(_) => {}
         }
         state.lists.retain(|_, list| !list.prefixes.is_empty());
-        assert!(support.can_store(state.lists.values()));
+        assert!(support.can_store(state.lists.iter()));
         states.push(state.clone());
     }
     assert_eq!(state.policy, backup.policy);
@@ -113,9 +113,17 @@ fn every_step_has_old_or_new_verdicts() {
 fn full_lists_are_replaced_during_a_pause() {
     let current = state(&[("a", "deny"), ("any", "permit")], [0b0111, 0]);
     for backup in [state(&[("a", "permit")], [0b1110, 0]), state(&[("b", "permit")], [0, 0b1110])] {
-        let states = restore(&current, &backup, ListSupport { total_prefixes_max: 4, ..SUPPORT });
+        let states = restore(&current, &backup, ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 4, ..SUPPORT });
         assert!(states[..states.len() - 1].iter().all(|state| permitted_hosts(state).is_empty()));
     }
+}
+
+#[test]
+fn room_for_copies_avoids_the_pause() {
+    let rules = [("a", "permit"), ("b", "permit")];
+    let [current, backup] = [[0b0011, 0b0101], [0b1001, 0b0011]].map(|lists| state(&rules, lists));
+    let support = ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 8, ..SUPPORT };
+    assert!(restore(&current, &backup, support).iter().all(|state| !permitted_hosts(state).is_empty()));
 }
 
 // Fails if a deny rule becomes active before the host names in its list have addresses.

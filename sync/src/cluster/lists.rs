@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
+use tidegate_rules::TEMPORARY_LIST_PREFIX;
 
 /// Maximum number of prefixes in all lists combined.
 pub const TOTAL_LIST_PREFIXES_MAX: usize = 1_048_576;
@@ -156,6 +157,11 @@ pub fn total_prefixes_max(format: Format) -> usize {
     if format < Format::FIRST_WITH_LARGE_LISTS { OLDER_TOTAL_PREFIXES_MAX } else { TOTAL_LIST_PREFIXES_MAX }
 }
 
+/// Like [`total_prefixes_max`], but including the temporary lists of a restore.
+pub fn prefixes_with_copies_max(format: Format) -> usize {
+    total_prefixes_max(format) * if format < Format::FIRST_WITH_ROOM_FOR_COPIES { 1 } else { 2 }
+}
+
 /// All address lists and blocked prefixes. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct AddressLists {
@@ -276,7 +282,9 @@ impl AddressLists {
         }
         let sum =
             |count: fn(&ListEntries) -> usize| next.lists.values().map(|list| count(list)).sum::<usize>();
-        let is_over_total: bool = sum(|list| list.prefixes.len()) > total_prefixes_max(format);
+        let permanent = next.lists.iter().filter(|(name, _)| !name.starts_with(TEMPORARY_LIST_PREFIX));
+        let is_over_total: bool = sum(|list| list.prefixes.len()) > prefixes_with_copies_max(format)
+            || permanent.map(|(_, list)| list.prefixes.len()).sum::<usize>() > total_prefixes_max(format);
         match () {
             () if is_over_total && format < Format::FIRST_WITH_LARGE_LISTS => {
                 Err(ListLimitError::TooManyPrefixesForFormat)
@@ -333,6 +341,19 @@ mod tests {
 
     fn apply_change(lists: &AddressLists, change: &ListChange) -> AddressLists {
         lists.with_change(change, 0, Format::NEWEST).unwrap()
+    }
+
+    #[test]
+    fn only_temporary_lists_exceed_the_total_from_format_10() {
+        let prefixes = vec![IpNet::default(); TOTAL_LIST_PREFIXES_MAX / 4];
+        let quarter = Arc::new(ListEntries { prefixes, hosts: BTreeMap::new() });
+        for (lists, copies, format, fits) in
+            [(4, 4, 10, true), (4, 5, 10, false), (5, 0, 10, false), (3, 1, 9, true), (4, 1, 9, false)]
+        {
+            let names = (0..lists).map(|n| format!("a{n}")).chain((0..copies).map(|n| format!("tidegate-restore-{n}")));
+            let state = AddressLists { lists: names.map(|name| (name, quarter.clone())).collect(), ..Default::default() };
+            assert_eq!(state.with_change(&ListChange::Unblock(1), 0, Format(format)).is_ok(), fits, "{lists} {copies}");
+        }
     }
 
     /// Fails if an edit that leaves the contents equal counts as a change, or if replacing a list discards
