@@ -3,10 +3,9 @@
 use super::kernel::run_nft;
 use super::table::{PERSISTENT_NFT_TABLE_NAME, PROCESS_OWNED_TABLE};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use serde_json::value::RawValue;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of chains whose rules are read.
-const CHAINS_MAX: usize = 32;
 /// Docker's table if it does not use iptables.
 const DOCKER_TABLE: &str = "docker-bridges";
 /// The chain that Docker provides for the operator's forward rules.
@@ -14,22 +13,24 @@ const DOCKER_USER_CHAIN: &str = "DOCKER-USER";
 
 /// Returns the family and name of each table that has such rules.
 pub(super) async fn tables_with_forward_rules() -> Vec<String> {
-    let chains: Vec<Value> = list(&["chains"]).await;
-    let mut tables: BTreeSet<String> = BTreeSet::new();
-    for [family, table, chain] in chains.iter().filter_map(foreign_forward_chain).take(CHAINS_MAX) {
-        if list(&["chain", family, table, chain]).await.iter().any(is_foreign_rule) {
-            tables.insert(format!("{family} {table}"));
+    // In nftables 1.0.6, listing a single chain fetches the elements of its table's sets, even with `--terse`.
+    let ruleset = run_nft(&["--json", "--terse", "list ruleset"], "").await.unwrap_or_default();
+    tokio::task::spawn_blocking(move || find_tables(&ruleset)).await.unwrap_or_default()
+}
+
+/// Parses one object at a time, because a host can have tens of thousands of rules. A chain precedes its rules.
+fn find_tables(ruleset: &str) -> Vec<String> {
+    let document: BTreeMap<&str, Vec<&RawValue>> = serde_json::from_str(ruleset).unwrap_or_default();
+    let mut chains = BTreeSet::new();
+    let mut tables = BTreeSet::new();
+    for object in document.values().flatten().filter_map(|text| serde_json::from_str::<Value>(text.get()).ok()) {
+        chains.extend(foreign_forward_chain(&object).map(|chain| chain.join(" ")));
+        let chain = ["family", "table", "chain"].map(|key| object["rule"][key].as_str().unwrap_or_default());
+        if chains.contains(&chain.join(" ")) && is_foreign_rule(&object) {
+            tables.insert(chain[..2].join(" "));
         }
     }
     tables.into_iter().collect()
-}
-
-/// Returns the objects that `nft list` prints, without the elements of sets, or none after an error.
-async fn list(what: &[&str]) -> Vec<Value> {
-    let output: String =
-        run_nft(&[&["--json", "--terse", "list"], what].concat(), "").await.unwrap_or_default();
-    let mut document: Value = serde_json::from_str(&output).unwrap_or_default();
-    document.get_mut("nftables").and_then(Value::as_array_mut).map(std::mem::take).unwrap_or_default()
 }
 
 fn foreign_forward_chain(object: &Value) -> Option<[&str; 3]> {

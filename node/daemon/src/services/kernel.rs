@@ -23,10 +23,21 @@ pub(super) struct RulesetSummary {
 
 /// Queries the kernel for Tidegate's tables and for other firewalls.
 pub(super) async fn query_ruleset() -> Result<RulesetSummary, String> {
-    Ok(parse_nft_ruleset(&run_nft(&["-j", "list chains; list counters"], "").await?))
+    let mut output = run_nft(&["-j", "list chains"], "").await?;
+    let found = parse_nft_ruleset(&output);
+    // In nftables 1.0.6, `list counters` fetches the rules and set elements of all tables.
+    for (name, exists) in [
+        (table::PERSISTENT_NFT_TABLE_NAME, found.has_persistent_table),
+        (table::PROCESS_OWNED_TABLE, found.has_process_owned_table),
+    ] {
+        if exists {
+            output += &run_nft(&["-j", "--terse", "list table inet", name], "").await?;
+        }
+    }
+    Ok(parse_nft_ruleset(&output))
 }
 
-/// Parses the output of `nft -j`, which has one JSON document for each of the two commands.
+/// Parses the output of `nft -j`, which has one JSON document for each command.
 fn parse_nft_ruleset(output: &str) -> RulesetSummary {
     let mut summary = RulesetSummary::default();
     for document in serde_json::Deserializer::from_str(output).into_iter::<Value>().flatten() {

@@ -84,9 +84,11 @@ impl ZoneServicesStatus {
     /// Keeps [`Self::foreign_forward_tables`] up to date. Never returns.
     pub(crate) async fn watch_foreign_rules(self: Arc<Self>) {
         loop {
+            let started_at = Instant::now();
             let tables: Vec<String> = foreign::tables_with_forward_rules().await;
             *lock(&self.foreign_forward_tables) = tables;
-            tokio::time::sleep(FOREIGN_RULE_POLL_INTERVAL).await;
+            // Even a very large ruleset takes only about 2 % of a CPU.
+            tokio::time::sleep(FOREIGN_RULE_POLL_INTERVAL.max(50 * started_at.elapsed())).await;
         }
     }
 
