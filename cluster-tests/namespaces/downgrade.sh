@@ -55,7 +55,14 @@ stop_daemon fw2
 stop_daemon fw1
 rm -r "$dir/fw1/state"
 start_daemon fw1
+await "the older release has a block" tg fw1 block 192.0.2.1
+printf '%s\n' 198.18.{0..19}.{1..250} | tg fw1 list replace large --undeclared --file - >/dev/null
 upgrade "Upgrade a standalone node"
+tg fw1 block 192.0.2.2 >/dev/null
+kill -9 "${daemon[fw1]}"
+await "fw1 crashes" not kill -0 "${daemon[fw1]}"
+start_daemon fw1
+await "fw1 returns" tg fw1 block 192.0.2.3
 printf '[[uplink]]\nname = "provider"\ninterface = "outside"\ngateway = "203.0.113.254"\ntargets = "198.51.100.1"\n' >>"$dir/policy.toml"
 tg fw1 policy reload >/dev/null
 on fw1 ip route delete default proto boot
@@ -66,4 +73,5 @@ tg fw1 policy reload >/dev/null
 await "the uplink's routes are gone" not on fw1 sh -c 'ip route show table all proto 74 | grep .'
 downgrade "Downgrade a standalone node"
 await "the node forwards with the older release" connects 198.51.100.7
-ok "a standalone node keeps a default route"
+[[ $(tg fw1 block | grep -c 192.0.2) = 3 && $(tg fw1 list show large | wc -l) = 5000 ]] || fail "blocks or entries are lost"
+ok "a standalone node keeps a default route, its lists and its blocks"

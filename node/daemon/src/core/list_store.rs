@@ -3,9 +3,9 @@
 //! A standalone node stores everything locally. A cluster member stores only the changes that are waiting for
 //! a quorum.
 
+use super::list_files::ListFiles;
 use ipnet::IpNet;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use tidegate_api::ListVersion;
 use tidegate_rules::{AddressListSnapshot, AddressRanges};
@@ -14,12 +14,9 @@ use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimi
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::LocalClusterMember;
-use tidegate_util::files::write_state_file;
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::watch;
 
-/// File name in the cluster directory.
-const FILE_NAME: &str = "lists.json";
 /// The node that created the cluster. Its lists become the cluster's, as its policy does.
 const FOUNDER_NODE_ID: NodeId = NodeId(1);
 
@@ -36,6 +33,7 @@ pub(crate) enum ListError {
 
 #[derive(Default)]
 struct AddressListState {
+    files: ListFiles,
     local_lists: AddressLists,
     /// The cluster's committed state, or `None` on a standalone node. It is newer than this node's Raft state
     /// after [`AddressListStore::adopt_committed_lists`].
@@ -51,7 +49,6 @@ struct AddressListState {
 
 /// Stores the address lists and blocks, and publishes the active addresses.
 pub(crate) struct AddressListStore {
-    file: PathBuf,
     state: Mutex<AddressListState>,
     address_snapshot: watch::Sender<Arc<AddressListSnapshot>>,
 }
@@ -63,20 +60,9 @@ impl AddressListStore {
     /// Fails if the file exists but cannot be read or parsed. Without it, rules would permit traffic that
     /// they should deny.
     pub(crate) fn open(directory: &Path) -> Result<AddressListStore, String> {
-        let file = directory.join(FILE_NAME);
-        let local = match std::fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(AddressLists::default()),
-            Err(error) => Err(error.to_string()),
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-        };
-        let local_lists = local.map_err(|why| {
-            let help =
-                "restore the file from a backup, or delete it. If you delete it, the address lists and \
-                 blocked addresses in it are lost";
-            format!("cannot read {}: {why}\n  help: {help}", file.display())
-        })?;
-        let state = Mutex::new(AddressListState { local_lists, ..AddressListState::default() });
-        let store = AddressListStore { file, state, address_snapshot: watch::Sender::default() };
+        let (files, local_lists) = ListFiles::open(directory)?;
+        let state = Mutex::new(AddressListState { files, local_lists, ..AddressListState::default() });
+        let store = AddressListStore { state, address_snapshot: watch::Sender::default() };
         store.reconcile_with_cluster(None);
         Ok(store)
     }
@@ -145,7 +131,7 @@ impl AddressListStore {
     /// Replaces the local state, even if it cannot be saved.
     fn set_local_lists(&self, state: &mut AddressListState, next: AddressLists) {
         if next != state.local_lists {
-            state.save_error = self.save(&next).err().map(|error| error.to_string());
+            state.save_error = state.files.save(&next).err();
             state.local_lists = next;
         }
     }
@@ -155,7 +141,7 @@ impl AddressListStore {
         let mut state = lock(&self.state);
         let next: AddressLists = local_lists_after(&state, changes)?;
         if next != state.local_lists {
-            self.save(&next)?;
+            state.files.save(&next).map_err(ListError::Refused)?;
             (state.local_lists, state.save_error) = (next, None);
             self.publish_active_lists(&mut state);
         }
@@ -178,11 +164,18 @@ impl AddressListStore {
 
     /// Saves the local state again if the last attempt failed. Returns the error if it is still not saved.
     pub(crate) fn retry_failed_save(&self) -> Option<String> {
-        let mut state = lock(&self.state);
+        let state = &mut *lock(&self.state);
         if state.save_error.is_some() {
-            state.save_error = self.save(&state.local_lists).err().map(|error| error.to_string());
+            state.save_error = state.files.save(&state.local_lists).err();
         }
         state.save_error.clone()
+    }
+
+    pub(crate) fn merge_files_at_shutdown(&self) {
+        let state = &mut *lock(&self.state);
+        if let Err(error) = state.files.merge(&state.local_lists) {
+            tracing::warn!("a downgrade would lose the latest changes to the blocks: {error}");
+        }
     }
 
     /// Discards the blocks of a node that is joining a cluster, so that they do not become the cluster's.
@@ -271,11 +264,6 @@ impl AddressListStore {
             self.address_snapshot.send_replace(Arc::new(AddressListSnapshot { raft_index, ..snapshot }));
         }
     }
-
-    fn save(&self, lists: &AddressLists) -> Result<(), ListError> {
-        let write = || write_state_file(&self.file, &serde_json::to_vec(lists)?);
-        write().map_err(|error| ListError::Refused(format!("cannot write {}: {error}", self.file.display())))
-    }
 }
 
 /// Returns the version of `lists`, without the blocks that have expired.
@@ -361,7 +349,7 @@ mod tests {
         AddressListStore::open(&directory).unwrap().store_block_changes(&[block_change(1, None)]).unwrap();
         let addresses = AddressListStore::open(&directory).unwrap().subscribe_addresses().borrow().clone();
         assert!(addresses.blocked_addresses.contains(std::net::IpAddr::from([192, 0, 2, 1]).into()));
-        std::fs::write(directory.join(FILE_NAME), "{").unwrap();
+        std::fs::write(directory.join("lists.json"), "{").unwrap();
         assert!(AddressListStore::open(&directory).is_err_and(|why| why.contains("help:")));
     }
 
@@ -374,7 +362,7 @@ mod tests {
     fn unsaved_block_is_enforced_and_saved_later() {
         let directory = crate::fake::create_temp_dir("lists");
         let store = AddressListStore::open(directory.path()).unwrap();
-        let obstacle = tidegate_util::files::temporary_path(&store.file);
+        let obstacle = tidegate_util::files::temporary_path(&directory.path().join("lists.json"));
         std::fs::create_dir(&obstacle).unwrap();
         store.store_block_changes(&[block_change(1, None)]).unwrap();
         assert_eq!(active_block_ids(&store), [1]);

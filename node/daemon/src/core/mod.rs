@@ -17,6 +17,7 @@ pub(crate) mod delivery;
 pub(crate) mod display;
 pub(crate) mod followers;
 pub(crate) mod journal;
+mod list_files;
 pub(crate) mod list_store;
 pub(crate) mod membership;
 pub(crate) mod problems;
