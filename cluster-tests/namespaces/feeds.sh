@@ -47,6 +47,18 @@ while client := server.accept()[0]: client.recv(9999); client.sendall(open(sys.a
   for entry in 0.0.0.0/0 1.0.0.0-223.0.0.0 host.example.org; do
     { addresses 1200; echo $entry; } | publish | refused "download:1201:"
   done
+  chmod 711 "$dir"
+  # Neither download ends with a newline.
+  { echo Address,Tags; addresses 1200; } | head -c -1 | gzip | publish >/dev/null
+  two="URL='http://198.51.100.1/ file://$dir/second'"
+  refused "download-2: the source failed" <<<"$two"
+  install -m 644 /dev/null "$dir/second"
+  refused "download-2: too few" <<<"$two"
+  echo 'Too many requests' >"$dir/second"
+  refused "download-2:1:" <<<"$two"
+  printf 'Network\n2001:db8::/32' >"$dir/second"
+  update <<<"$two"
+  [ "$(entries | wc -l)" = 1201 ] || fail "the list needs the entries of both downloads"
   refused "is not a setting" <<<' export MIN_ENTRY=5'
   refused "twice" <<<$'COMMAND=true\nCOMMAND=true'
   refused "the source failed" <<<'MIN_ENTRIES=0 COMMAND="false | cat"'
@@ -60,7 +72,6 @@ while client := server.accept()[0]: client.recv(9999); client.sendall(open(sys.a
 
 check_countries() {
   cp -r "$tools/usr/share/tor" "$dir"
-  chmod 711 "$dir"
   for code in QQ UK; do refused "unknown country $code" <<<"GEOIP_DIRECTORY=$dir/tor COUNTRIES='AT $code'"; done
   { recipe Countries; echo "GEOIP_DIRECTORY=$dir/tor"; } | update
   entries >"$dir/countries"

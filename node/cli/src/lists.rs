@@ -28,7 +28,7 @@ pub(super) async fn run_address_list_command(
         ListCommand::Remove(entries) => (ListEdit::Remove, entries, FeedChecks::default()),
         ListCommand::Replace { entries, checks } => (ListEdit::Replace, entries, checks),
     };
-    let entries: Vec<String> = collect_entries(edit, &entries, file.as_deref(), checks)?;
+    let entries: Vec<String> = collect_entries(edit, &entries, &file, checks)?;
     let current: u64 =
         if checks.max_shrink.is_some() { current_entry_count(client, &name).await? } else { 0 };
     checks.check_size(current, entries.len() as u64).map_err(CommandFailure::usage_error)?;
@@ -36,7 +36,7 @@ pub(super) async fn run_address_list_command(
         // Require confirmation, because a failed download may leave an empty file.
         require_yes_or_terminal(yes, &format!("this command empties the list {name}"))?;
         confirm(yes, &format!("Empty the list {name}?"))?;
-    } else if entries.is_empty() && file.is_none() {
+    } else if entries.is_empty() && file.is_empty() {
         return Err(CommandFailure::usage_error(
             "no entries given\n  help: add the entries after the list name, or use `--file`",
         ));

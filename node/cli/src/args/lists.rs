@@ -40,13 +40,13 @@ pub struct ListEntries {
     pub name: String,
     /// Addresses, prefixes, ranges such as 192.0.2.10-192.0.2.20, and host names.
     pub entries: Vec<String>,
-    /// Read entries from this file, or from stdin with -.
+    /// Read entries from this file, or from stdin with -. Repeat the option for several files.
     ///
     /// The file has one entry per line. Two address columns are a range, or an address with its netmask.
     /// Further columns are ignored. Comments start with `#`, or with a `;` that no address follows. Convert
     /// JSON, hosts files and ipset dumps first; the error message shows how.
     #[arg(long, value_name = "FILE")]
-    pub file: Option<PathBuf>,
+    pub file: Vec<PathBuf>,
     /// Accept a list that the active policy does not declare, to fill it before a new policy uses it.
     #[arg(long)]
     pub undeclared: bool,
@@ -55,7 +55,7 @@ pub struct ListEntries {
 /// The checks that a downloaded list must pass.
 #[derive(Args, Clone, Copy, Debug, Default)]
 pub struct FeedChecks {
-    /// Change nothing if there are fewer entries than this.
+    /// Change nothing if there are fewer entries than this, or none in one of several files.
     #[arg(long, value_name = "COUNT")]
     pub min_entries: Option<u64>,
     /// Change nothing if the list would lose more than this share of its size.

@@ -1,29 +1,34 @@
 //! Collects the entries of a list edit from the command line and a file, and checks their number.
 
-use super::line::{Parsed, parse_argument, parse_line};
+use super::line::{Parsed, may_be_header, parse_argument, parse_line, quote};
 use crate::args::lists::FeedChecks;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tidegate_api::exit::CommandFailure;
 use tidegate_api::{AddressListEntry, LIST_PREFIXES_MAX, ListEdit, TOTAL_HOST_NAMES_MAX};
 use tidegate_policy::{FILE_BYTES_MAX, text};
 
 /// Maximum number of warnings that one command prints. Further warnings are only counted.
 const WARNINGS_MAX: usize = 10;
+/// A range has up to 254 prefixes, and repeated ranges never reach the limit of a list.
+const RANGE_PREFIXES_MAX: usize = 5 * LIST_PREFIXES_MAX;
 
 /// Returns the distinct entries of an edit, with ranges expanded to prefixes. Prints warnings to stderr.
 pub(super) fn collect_entries(
     edit: ListEdit,
     arguments: &[String],
-    file: Option<&Path>,
+    files: &[PathBuf],
     checks: FeedChecks,
 ) -> Result<Vec<String>, CommandFailure> {
     let mut collector: Collector = Collector { checks, ..Collector::new(edit) };
     collector.add_arguments(arguments).map_err(CommandFailure::usage_error)?;
-    if let Some(file) = file {
+    for file in files {
         let name: String = file.display().to_string();
-        collector.add_file(&name, &read_text(file)?).map_err(CommandFailure::usage_error)?;
+        let has_entries = collector.add_file(&name, &read_text(file)?).map_err(CommandFailure::usage_error)?;
+        if !has_entries && files.len() > 1 {
+            checks.check_size(0, 0).map_err(|reason| CommandFailure::usage_error(format!("{name}: {reason}")))?;
+        }
     }
     eprint!("{}", collector.format_warnings());
     Ok(collector.into_entries())
@@ -54,6 +59,8 @@ struct Collector {
     /// The first [`WARNINGS_MAX`] warnings, as complete lines.
     warnings: String,
     warning_count: usize,
+    /// Includes duplicates.
+    range_prefix_count: usize,
 }
 
 impl Collector {
@@ -65,6 +72,7 @@ impl Collector {
             hosts: BTreeSet::new(),
             warnings: String::new(),
             warning_count: 0,
+            range_prefix_count: 0,
         }
     }
 
@@ -72,18 +80,36 @@ impl Collector {
         arguments.iter().try_for_each(|text| self.add("", text, parse_argument(text)))
     }
 
-    fn add_file(&mut self, name: &str, text: &str) -> Result<(), String> {
-        (1_usize..)
+    /// Returns true if the file has any entry.
+    fn add_file(&mut self, name: &str, text: &str) -> Result<bool, String> {
+        let mut lines = (1_usize..)
             .zip(text.lines())
-            .try_for_each(|(number, line)| self.add(&format!("{name}:{number}: "), line, parse_line(line)))
+            .map(|(number, line)| (number, line, parse_line(line)))
+            .filter(|(.., parsed)| !parsed.as_ref().is_ok_and(|parsed| parsed.entries.is_empty()))
+            .peekable();
+        let Some((number, first, mut parsed)) = lines.next() else { return Ok(false) };
+        if parsed.is_err() && may_be_header(first) && lines.peek().is_some_and(|(.., next)| next.is_ok()) {
+            let warning = format!("{} is skipped as a header", quote(first));
+            parsed = Ok(Parsed { entries: Vec::new(), warnings: vec![warning] });
+        }
+        for (number, line, parsed) in [(number, first, parsed)].into_iter().chain(lines) {
+            self.add(&format!("{name}:{number}: "), line, parsed)?;
+        }
+        Ok(true)
     }
 
     /// Adds the result of parsing `text`. Every error and warning starts with `location`.
     fn add(&mut self, location: &str, text: &str, parsed: Result<Parsed, &str>) -> Result<(), String> {
         let Parsed { entries, warnings }: Parsed = parsed.map_err(|help| {
-            let text: String = text.trim().chars().take(60).collect();
-            format!("{location}{text:?} is not a valid entry; nothing was changed\n  help: {help}")
+            format!("{location}{} is not a valid entry; nothing was changed\n  help: {help}", quote(text))
         })?;
+        self.range_prefix_count += if entries.len() > 1 { entries.len() } else { 0 };
+        if self.range_prefix_count > RANGE_PREFIXES_MAX {
+            return Err(format!(
+                "{location}the ranges expand to more than {RANGE_PREFIXES_MAX} prefixes; nothing was changed\n  \
+                 help: remove repeated and overlapping ranges, for example with `sort -u`"
+            ));
+        }
         for warning in warnings {
             self.warning_count += 1;
             if self.warning_count <= WARNINGS_MAX {
@@ -130,7 +156,7 @@ mod tests {
 
     fn read(edit: ListEdit, text: &str) -> Result<Vec<String>, String> {
         let mut collector: Collector = Collector::new(edit);
-        collector.add_file("feed", text).map(|()| collector.into_entries())
+        collector.add_file("feed", text).map(|_| collector.into_entries())
     }
 
     /// Fails if the comments in a published list are parsed as entries, or if an error page is accepted as a
@@ -145,6 +171,30 @@ mod tests {
         );
         let error: String = read(ListEdit::Add, "192.0.2.1\n<html>\n").unwrap_err();
         assert!(error.starts_with("feed:2: \"<html>\" is not a valid entry"), "{error}");
+    }
+
+    #[test]
+    fn only_a_header_before_entries_is_skipped() {
+        assert_eq!(read(ListEdit::Add, "# v2\nAddress,Tags\n\n192.0.2.1,ftp").unwrap(), ["192.0.2.1/32"]);
+        assert_eq!(read(ListEdit::Add, "a.example\n192.0.2.1").unwrap().len(), 2);
+        for text in ["Too many requests\n#", "192.0.2.300\n192.0.2.1", "A\nB\n192.0.2.1", "[\n\"192.0.2.1\","] {
+            assert!(read(ListEdit::Add, text).unwrap_err().starts_with("feed:1:"), "{text}");
+        }
+    }
+
+    #[test]
+    fn warnings_escape_control_characters() {
+        let mut collector = Collector::new(ListEdit::Add);
+        collector.add_file("feed", "\x1bc\n192.0.2.1 seen 1::\x1b[2J\n192.0.2.2 ; 1::\x1b[31m").unwrap();
+        assert_eq!(collector.format_warnings().matches("\\u{1b}").count(), 3);
+    }
+
+    #[test]
+    fn long_lines_and_repeated_ranges_are_refused() {
+        assert!(read(ListEdit::Add, &"192.0.2.1 ".repeat(7_000)).unwrap_err().contains("64 KiB"));
+        let mut collector = Collector { range_prefix_count: RANGE_PREFIXES_MAX - 4, ..Collector::new(ListEdit::Add) };
+        let error = collector.add_file("feed", &"2001:db8::1-2001:db8::2\n".repeat(9)).unwrap_err();
+        assert!(error.starts_with("feed:3: the ranges expand"), "{error}");
     }
 
     /// Fails if lines are counted instead of distinct prefixes and names, or if the limit is not named.

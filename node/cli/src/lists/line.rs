@@ -4,6 +4,8 @@ use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use std::net::IpAddr;
 use tidegate_api::AddressListEntry;
 
+const LINE_BYTES_MAX: usize = 64 << 10;
+
 const ENTRY_HELP: &str = "expected an IP address, a prefix such as 192.0.2.0/24, a range such as \
     192.0.2.10-192.0.2.20, or a fully qualified host name such as deb.example.org";
 const SEVERAL_ENTRIES_HELP: &str =
@@ -56,6 +58,9 @@ pub(super) fn parse_line(line: &str) -> Result<Parsed, &'static str> {
     if line.is_empty() || line.starts_with(';') {
         return Ok(Parsed::default());
     }
+    if line.len() > LINE_BYTES_MAX {
+        return Err(other_format_help(line, &[]).unwrap_or("the line is longer than 64 KiB. Put each entry on its own line"));
+    }
     let (data, comment): (&str, &str) = split_semicolon_comment(line);
     let columns: Vec<&str> = split_columns(data).collect();
     if let Some(help) = other_format_help(data, &columns) {
@@ -72,12 +77,22 @@ pub(super) fn parse_line(line: &str) -> Result<Parsed, &'static str> {
         if address_count > 2 || ignored.first().is_some_and(is_address) {
             return Err(SEVERAL_ENTRIES_HELP);
         }
-        parsed.warnings.push(format!("only the first column is read, so {address:.60} is ignored"));
+        parsed.warnings.push(format!("only the first column is read, so {} is ignored", quote(address)));
     }
     if let Some(address) = split_columns(comment).next().filter(is_address) {
-        parsed.warnings.push(format!("{address:.60} is ignored, because it is read as part of a comment"));
+        parsed.warnings.push(format!("{} is ignored, because it is read as part of a comment", quote(address)));
     }
     Ok(parsed)
+}
+
+/// Returns true if an invalid first line may name the columns. A mistyped address has digits.
+pub(super) fn may_be_header(line: &str) -> bool {
+    line.len() <= LINE_BYTES_MAX && !line.contains(char::is_numeric) && other_format_help(line.trim(), &[]).is_none()
+}
+
+/// Shortens and escapes text from a file, which may have been downloaded.
+pub(super) fn quote(text: &str) -> String {
+    format!("{:?}", text.trim().chars().take(60).collect::<String>())
 }
 
 fn split_columns(text: &str) -> impl Iterator<Item = &str> {
