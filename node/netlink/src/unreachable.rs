@@ -15,6 +15,7 @@ use rtnetlink::Handle;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteScope, RouteType};
 use rtnetlink::packet_route::rule::{RuleAction as Action, RuleAttribute, RuleMessage};
+use rustix::io::Errno;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -196,11 +197,11 @@ impl UnreachableRoutes {
             }
         }
         for key in installed.routes.keys().filter(|key| !self.routes.contains_key(key)) {
-            handle
-                .route()
-                .del(route_message(*key, RouteType::Unspec, RouteProtocol::Unspec))
-                .execute()
-                .await?;
+            match handle.route().del(route_message(*key, RouteType::Unspec, RouteProtocol::Unspec)).execute().await {
+                // The route has gone with its device.
+                Err(rtnetlink::Error::NetlinkError(error)) if Errno::from_io_error(&error.to_io()) == Some(Errno::SRCH) => {}
+                result => result?,
+            }
         }
         Ok(())
     }
