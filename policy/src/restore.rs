@@ -47,7 +47,8 @@ impl ListSupport {
     pub fn can_store<'a>(&self, lists: impl Iterator<Item = (&'a String, &'a ListContents)> + Clone) -> bool {
         let permanent = lists.clone().filter(|(name, _)| !name.starts_with(TEMPORARY_LIST_PREFIX));
         permanent.map(|(_, list)| list.prefixes.len()).sum::<usize>() <= self.total_prefixes_max
-            && lists.clone().map(|(_, list)| list.prefixes.len()).sum::<usize>() <= self.prefixes_with_copies_max
+            && lists.clone().map(|(_, list)| list.prefixes.len()).sum::<usize>()
+                <= self.prefixes_with_copies_max
             && lists.map(|(_, list)| list.hosts.len()).sum::<usize>() <= self.total_hosts_max
     }
 }

@@ -211,7 +211,8 @@ fn warn_forwards_to_virtual_services(file: &PolicyFile, r: &mut DiagnosticCollec
                  packets",
                 nat.name
             );
-            let help = "forward to another host, or add the public virtual address to the service's `address`";
+            let help =
+                "forward to another host, or add the public virtual address to the service's `address`";
             r.warn(nat.text_offset, message, help.to_owned());
         }
     }

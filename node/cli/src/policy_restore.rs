@@ -70,8 +70,12 @@ pub(super) async fn run_restore(
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
     let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
     let (total_prefixes_max, prefixes_with_copies_max) = total_list_prefixes_max(format);
-    let support =
-        ListSupport { total_prefixes_max, prefixes_with_copies_max, fills_undeclared_lists: !is_older_daemon, ..LIST_SUPPORT };
+    let support = ListSupport {
+        total_prefixes_max,
+        prefixes_with_copies_max,
+        fills_undeclared_lists: !is_older_daemon,
+        ..LIST_SUPPORT
+    };
     if !support.can_store(wanted.lists.iter()) {
         return Err(invalid(format!(
             "the lists hold {total_prefixes_max} prefixes until all members run release 0.7.0"
@@ -197,7 +201,8 @@ impl Restore<'_> {
             existing.iter().filter(|it| it.remaining_s.is_none()).map(|it| it.prefix).collect();
         let allow_lockout: bool = self.change.allow_lockout;
         for SavedBlock { prefix, reason } in blocks.iter().filter(|it| permanent.insert(it.prefix)).cloned() {
-            let block = BlockRequest { prefix, reason, allow_lockout, if_needed: true, ..BlockRequest::default() };
+            let block =
+                BlockRequest { prefix, reason, allow_lockout, if_needed: true, ..BlockRequest::default() };
             match self.client.query(request::Block, &block).await {
                 // Release 0.5.0 refuses a public NAT address with this message. Such a block stops no host.
                 Err(failure) if failure.message.contains("would not stop the hosts behind NAT") => {

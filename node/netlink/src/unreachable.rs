@@ -197,9 +197,15 @@ impl UnreachableRoutes {
             }
         }
         for key in installed.routes.keys().filter(|key| !self.routes.contains_key(key)) {
-            match handle.route().del(route_message(*key, RouteType::Unspec, RouteProtocol::Unspec)).execute().await {
+            match handle
+                .route()
+                .del(route_message(*key, RouteType::Unspec, RouteProtocol::Unspec))
+                .execute()
+                .await
+            {
                 // The route has gone with its device.
-                Err(rtnetlink::Error::NetlinkError(error)) if Errno::from_io_error(&error.to_io()) == Some(Errno::SRCH) => {}
+                Err(rtnetlink::Error::NetlinkError(error))
+                    if Errno::from_io_error(&error.to_io()) == Some(Errno::SRCH) => {}
                 result => result?,
             }
         }

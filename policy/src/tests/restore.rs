@@ -4,8 +4,12 @@ use crate::restore::{ListContents, ListSupport, PolicyAndLists, RestoreStep, pla
 use ipnet::IpNet;
 use tidegate_rules::Action;
 
-const SUPPORT: ListSupport =
-    ListSupport { total_prefixes_max: 100, prefixes_with_copies_max: 100, total_hosts_max: 10, fills_undeclared_lists: true };
+const SUPPORT: ListSupport = ListSupport {
+    total_prefixes_max: 100,
+    prefixes_with_copies_max: 100,
+    total_hosts_max: 10,
+    fills_undeclared_lists: true,
+};
 
 fn host(number: u8) -> IpNet {
     std::net::IpAddr::from([192, 0, 2, number]).into()
@@ -113,7 +117,11 @@ fn every_step_has_old_or_new_verdicts() {
 fn full_lists_are_replaced_during_a_pause() {
     let current = state(&[("a", "deny"), ("any", "permit")], [0b0111, 0]);
     for backup in [state(&[("a", "permit")], [0b1110, 0]), state(&[("b", "permit")], [0, 0b1110])] {
-        let states = restore(&current, &backup, ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 4, ..SUPPORT });
+        let states = restore(
+            &current,
+            &backup,
+            ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 4, ..SUPPORT },
+        );
         assert!(states[..states.len() - 1].iter().all(|state| permitted_hosts(state).is_empty()));
     }
 }

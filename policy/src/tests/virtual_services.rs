@@ -63,6 +63,9 @@ fn forward_to_a_service_is_only_a_warning() {
         let nat = forward_all_ports("a", server).replacen("10.1.0.1", "192.0.2.53", 1);
         let result = check(&format!("{SERVICE}{nat}"), "p");
         assert!(result.parsed_policy.is_some());
-        assert_eq!(result.warnings.iter().any(|warning| warning.message.contains("virtual_service `names`")), is_warned);
+        assert_eq!(
+            result.warnings.iter().any(|warning| warning.message.contains("virtual_service `names`")),
+            is_warned
+        );
     }
 }

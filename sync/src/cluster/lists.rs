@@ -350,9 +350,18 @@ mod tests {
         for (lists, copies, format, fits) in
             [(4, 4, 10, true), (4, 5, 10, false), (5, 0, 10, false), (3, 1, 9, true), (4, 1, 9, false)]
         {
-            let names = (0..lists).map(|n| format!("a{n}")).chain((0..copies).map(|n| format!("tidegate-restore-{n}")));
-            let state = AddressLists { lists: names.map(|name| (name, quarter.clone())).collect(), ..Default::default() };
-            assert_eq!(state.with_change(&ListChange::Unblock(1), 0, Format(format)).is_ok(), fits, "{lists} {copies}");
+            let names = (0..lists)
+                .map(|n| format!("a{n}"))
+                .chain((0..copies).map(|n| format!("tidegate-restore-{n}")));
+            let state = AddressLists {
+                lists: names.map(|name| (name, quarter.clone())).collect(),
+                ..Default::default()
+            };
+            assert_eq!(
+                state.with_change(&ListChange::Unblock(1), 0, Format(format)).is_ok(),
+                fits,
+                "{lists} {copies}"
+            );
         }
     }
 

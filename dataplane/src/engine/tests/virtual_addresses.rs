@@ -417,11 +417,17 @@ fn takeover_asks_the_gateways_on_each_port() {
     let solicitation = neighbour_message(135, 0, "fe80::99", &mac_option(1, mac));
     for request in [
         arp(BROADCAST_MAC, 1, (mac, "10.1.0.254"), (Mac::default(), "10.1.0.200")),
-        icmpv6([mac, Mac([0x33, 0x33, 0xff, 0, 0, 0x99])], ["fd01::fe", "ff02::1:ff00:99"], 255, &solicitation),
+        icmpv6(
+            [mac, Mac([0x33, 0x33, 0xff, 0, 0, 0x99])],
+            ["fd01::fe", "ff02::1:ff00:99"],
+            255,
+            &solicitation,
+        ),
     ] {
         assert!(sent.contains(&(0, OUT, request)));
     }
-    let arp_count = |on| sent.iter().filter(|(_, port, frame)| *port == on && frame[12..14] == [8, 6]).count();
+    let arp_count =
+        |on| sent.iter().filter(|(_, port, frame)| *port == on && frame[12..14] == [8, 6]).count();
     assert_eq!([OUT, IN].map(arp_count), [2 + 8, 2]);
 }
 
@@ -593,7 +599,7 @@ fn standby_probes_and_records_replies() {
 #[test]
 fn ipv6_probe_targets_solicited_node_group() {
     let mut frame = [0; 128];
-    let length = crate::packet::build::address_probe(&mut frame, ip("fd01::fe"), HOST_MAC).unwrap();
+    let length = crate::packet::build::address_request(&mut frame, ip("fd01::fe"), None, HOST_MAC).unwrap();
     let group = Mac([0x33, 0x33, 0xff, 0, 0, 0xfe]);
     let expected = icmpv6(
         [HOST_MAC, group],

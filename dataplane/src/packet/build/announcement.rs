@@ -80,7 +80,12 @@ pub fn address_request(out: &mut [u8], address: Addr, sender: Option<Addr>, own_
     message[24..26].copy_from_slice(&[OPTION_SOURCE_MAC, 1]);
     message[26..].copy_from_slice(&own_mac.0);
     let message = &mut message[..if sender.is_some() { 32 } else { 24 }];
-    write_icmpv6_frame(out, [own_mac, Mac::for_multicast_group(group)], [sender.unwrap_or(Addr(0)), group], message)
+    write_icmpv6_frame(
+        out,
+        [own_mac, Mac::for_multicast_group(group)],
+        [sender.unwrap_or(Addr(0)), group],
+        message,
+    )
 }
 
 /// Writes an ARP frame. `macs` holds the source and destination MAC addresses.

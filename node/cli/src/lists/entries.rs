@@ -25,9 +25,12 @@ pub(super) fn collect_entries(
     collector.add_arguments(arguments).map_err(CommandFailure::usage_error)?;
     for file in files {
         let name: String = file.display().to_string();
-        let has_entries = collector.add_file(&name, &read_text(file)?).map_err(CommandFailure::usage_error)?;
+        let has_entries =
+            collector.add_file(&name, &read_text(file)?).map_err(CommandFailure::usage_error)?;
         if !has_entries && files.len() > 1 {
-            checks.check_size(0, 0).map_err(|reason| CommandFailure::usage_error(format!("{name}: {reason}")))?;
+            checks
+                .check_size(0, 0)
+                .map_err(|reason| CommandFailure::usage_error(format!("{name}: {reason}")))?;
         }
     }
     eprint!("{}", collector.format_warnings());
@@ -177,7 +180,8 @@ mod tests {
     fn only_a_header_before_entries_is_skipped() {
         assert_eq!(read(ListEdit::Add, "# v2\nAddress,Tags\n\n192.0.2.1,ftp").unwrap(), ["192.0.2.1/32"]);
         assert_eq!(read(ListEdit::Add, "a.example\n192.0.2.1").unwrap().len(), 2);
-        for text in ["Too many requests\n#", "192.0.2.300\n192.0.2.1", "A\nB\n192.0.2.1", "[\n\"192.0.2.1\","] {
+        for text in ["Too many requests\n#", "192.0.2.300\n192.0.2.1", "A\nB\n192.0.2.1", "[\n\"192.0.2.1\","]
+        {
             assert!(read(ListEdit::Add, text).unwrap_err().starts_with("feed:1:"), "{text}");
         }
     }
@@ -192,7 +196,8 @@ mod tests {
     #[test]
     fn long_lines_and_repeated_ranges_are_refused() {
         assert!(read(ListEdit::Add, &"192.0.2.1 ".repeat(7_000)).unwrap_err().contains("64 KiB"));
-        let mut collector = Collector { range_prefix_count: RANGE_PREFIXES_MAX - 4, ..Collector::new(ListEdit::Add) };
+        let mut collector =
+            Collector { range_prefix_count: RANGE_PREFIXES_MAX - 4, ..Collector::new(ListEdit::Add) };
         let error = collector.add_file("feed", &"2001:db8::1-2001:db8::2\n".repeat(9)).unwrap_err();
         assert!(error.starts_with("feed:3: the ranges expand"), "{error}");
     }

@@ -59,7 +59,8 @@ pub(super) fn parse_line(line: &str) -> Result<Parsed, &'static str> {
         return Ok(Parsed::default());
     }
     if line.len() > LINE_BYTES_MAX {
-        return Err(other_format_help(line, &[]).unwrap_or("the line is longer than 64 KiB. Put each entry on its own line"));
+        return Err(other_format_help(line, &[])
+            .unwrap_or("the line is longer than 64 KiB. Put each entry on its own line"));
     }
     let (data, comment): (&str, &str) = split_semicolon_comment(line);
     let columns: Vec<&str> = split_columns(data).collect();
@@ -80,14 +81,18 @@ pub(super) fn parse_line(line: &str) -> Result<Parsed, &'static str> {
         parsed.warnings.push(format!("only the first column is read, so {} is ignored", quote(address)));
     }
     if let Some(address) = split_columns(comment).next().filter(is_address) {
-        parsed.warnings.push(format!("{} is ignored, because it is read as part of a comment", quote(address)));
+        parsed
+            .warnings
+            .push(format!("{} is ignored, because it is read as part of a comment", quote(address)));
     }
     Ok(parsed)
 }
 
 /// Returns true if an invalid first line may name the columns. A mistyped address has digits.
 pub(super) fn may_be_header(line: &str) -> bool {
-    line.len() <= LINE_BYTES_MAX && !line.contains(char::is_numeric) && other_format_help(line.trim(), &[]).is_none()
+    line.len() <= LINE_BYTES_MAX
+        && !line.contains(char::is_numeric)
+        && other_format_help(line.trim(), &[]).is_none()
 }
 
 /// Shortens and escapes text from a file, which may have been downloaded.

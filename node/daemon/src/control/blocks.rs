@@ -17,8 +17,8 @@ use std::time::Duration;
 use tidegate_api::request::{self, NoParams};
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{
-    BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UNRESERVED_BLOCKS_MAX, UnblockRequest,
-    validate_block,
+    BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UNRESERVED_BLOCKS_MAX,
+    UnblockRequest, validate_block,
 };
 use tidegate_sync::cluster::Command;
 use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, Block, ListChange};
@@ -62,7 +62,8 @@ pub(super) async fn add_block(
     Operator(by): Operator,
     request: BlockRequest,
 ) -> ApiResult<BlockList> {
-    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed, same_reason, keep_reserve } = request;
+    let BlockRequest { prefix, duration_s, reason, allow_lockout: yes, if_needed, same_reason, keep_reserve } =
+        request;
     validate_block(prefix, &reason).map_err(ApiError::usage)?;
     if duration_s == Some(0) {
         return Err(ApiError::usage("`--for` must be at least one second"));

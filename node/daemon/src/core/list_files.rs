@@ -37,13 +37,17 @@ pub(super) struct ListFiles {
 
 impl ListFiles {
     pub(super) fn open(directory: &Path) -> Result<(ListFiles, AddressLists), String> {
-        let (mut state, lists_sha256) = read::<AddressLists>(&directory.join(LISTS_FILE))?.unwrap_or_default();
+        let (mut state, lists_sha256) =
+            read::<AddressLists>(&directory.join(LISTS_FILE))?.unwrap_or_default();
         if let Some((newer, _)) = read::<NewerBlocks>(&directory.join(BLOCKS_FILE))?
             && newer.lists_sha256 == lists_sha256
         {
             state = AddressLists { lists: state.lists, ..newer.state };
         }
-        Ok((ListFiles { directory: directory.to_owned(), saved_lists: state.lists.clone(), lists_sha256 }, state))
+        Ok((
+            ListFiles { directory: directory.to_owned(), saved_lists: state.lists.clone(), lists_sha256 },
+            state,
+        ))
     }
 
     pub(super) fn save(&mut self, state: &AddressLists) -> Result<(), String> {
@@ -52,7 +56,8 @@ impl ListFiles {
             return self.save_in_one_file(state);
         }
         let state = AddressLists { lists: BTreeMap::new(), ..state.clone() };
-        write(&self.directory.join(BLOCKS_FILE), &NewerBlocks { lists_sha256: self.lists_sha256, state }).map(drop)
+        write(&self.directory.join(BLOCKS_FILE), &NewerBlocks { lists_sha256: self.lists_sha256, state })
+            .map(drop)
     }
 
     pub(super) fn merge(&mut self, state: &AddressLists) -> Result<(), String> {
@@ -98,7 +103,8 @@ mod tests {
         let lists_file = directory.path().join(LISTS_FILE);
         let open = || ListFiles::open(directory.path()).unwrap();
         let seen_by_older_release = || read::<AddressLists>(&lists_file).unwrap().unwrap().0;
-        let list = Arc::new(ListEntries { prefixes: vec![Default::default(); 5_000], hosts: BTreeMap::new() });
+        let list =
+            Arc::new(ListEntries { prefixes: vec![Default::default(); 5_000], hosts: BTreeMap::new() });
         let version = |id| AddressLists {
             lists: [("country".to_owned(), list.clone())].into(),
             removed_block_ids: Arc::new([id].into()),

@@ -90,7 +90,9 @@ fn report_group_nodes(
         };
         let services = match id == core.id() {
             true => Some(&comparison.unanswered_services),
-            false => penalty.and(comparison.readiness_by_node.get(&id)).map(|report| &report.unanswered_services),
+            false => {
+                penalty.and(comparison.readiness_by_node.get(&id)).map(|report| &report.unanswered_services)
+            }
         };
         issues.extend(services.and_then(|by_group| by_group.get(&group.id.0)).into_iter().flatten().cloned());
         let priority = group.priority_of(&name);

@@ -23,7 +23,9 @@ fn find_tables(ruleset: &str) -> Vec<String> {
     let document: BTreeMap<&str, Vec<&RawValue>> = serde_json::from_str(ruleset).unwrap_or_default();
     let mut chains = BTreeSet::new();
     let mut tables = BTreeSet::new();
-    for object in document.values().flatten().filter_map(|text| serde_json::from_str::<Value>(text.get()).ok()) {
+    for object in
+        document.values().flatten().filter_map(|text| serde_json::from_str::<Value>(text.get()).ok())
+    {
         chains.extend(foreign_forward_chain(&object).map(|chain| chain.join(" ")));
         let chain = ["family", "table", "chain"].map(|key| object["rule"][key].as_str().unwrap_or_default());
         if chains.contains(&chain.join(" ")) && is_foreign_rule(&object) {

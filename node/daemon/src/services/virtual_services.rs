@@ -101,10 +101,13 @@ fn find_unanswered<'a>(core: &NodeCore, file: &'a PolicyFile) -> Vec<Unanswered<
 }
 
 pub(crate) fn describe_unanswered_services(core: &NodeCore, file: &PolicyFile) -> BTreeSet<String> {
-    let messages = find_unanswered(core, file).into_iter().map(|Unanswered { name, endpoint, local }| match local {
-        Some(local) => format!("virtual service {name}: no program listens at {local}"),
-        None => format!("virtual service {name}: this node has no address in the family of {}", endpoint.ip()),
-    });
+    let messages =
+        find_unanswered(core, file).into_iter().map(|Unanswered { name, endpoint, local }| match local {
+            Some(local) => format!("virtual service {name}: no program listens at {local}"),
+            None => {
+                format!("virtual service {name}: this node has no address in the family of {}", endpoint.ip())
+            }
+        });
     messages.collect()
 }
 
@@ -114,7 +117,10 @@ pub(crate) fn unanswered_services_by_group(core: &NodeCore) -> BTreeMap<u8, Vec<
     for Unanswered { name, endpoint, .. } in find_unanswered(core, &policy.policy_file) {
         for group in policy.policy.groups() {
             if group.virtual_addresses.iter().any(|(_, address)| *address == endpoint.ip()) {
-                let issue = ReadinessIssue::NoVirtualService { service: name.to_owned(), endpoint: endpoint.to_string() };
+                let issue = ReadinessIssue::NoVirtualService {
+                    service: name.to_owned(),
+                    endpoint: endpoint.to_string(),
+                };
                 issues.entry(group.id.0).or_default().push(issue);
             }
         }
