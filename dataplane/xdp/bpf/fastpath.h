@@ -104,40 +104,52 @@ static __always_inline void *remaining_bytes(void *bytes, __u32 total, __u32 *le
 	return bytes + (total - *left & 0x3fff);
 }
 
-// Returns the one's complement sum of the TCP or UDP header and payload at `bytes`, or -1 if they are too
-// long or cannot be read.
-static __always_inline __s64 sum_l4(hook_context *ctx, void *bytes, void *end, const struct parsed_packet *pkt)
+// Sums a constant number of bytes, which must be a power of two. The result is not folded.
+static __always_inline __u64 sum_block(void *at, const int size)
 {
-	const __u32 total = pkt->l4_length;
-	__u32 left = total, part = 0;
-	__u64 last[8] = {};
+	__u64 sum = 0;
+
+	// From this size on, the kernel's wider additions outweigh the cost of a call.
+	if (size >= 256)
+		return (__u32)bpf_csum_diff(0, 0, at, size, 0);
+	if (size < 4)
+		return size == 1 ? *(__u8 *)at : *(__u16 *)at;
+#pragma unroll
+	for (int i = 0; i < size; i += 4) {
+		sum += *(__u32 *)(at + i);
+		// The barrier stops the compiler from loading all words first, and spilling them.
+		asm volatile("" : "+r"(sum) : : "memory");
+	}
+	return sum;
+}
+
+// Returns the unfolded sum of the `total` bytes of a TCP or UDP header and payload, or -1 if they are too
+// long or cannot be read.
+static __always_inline __s64 sum_l4(void *bytes, void *end, const __u32 total)
+{
+	__u32 left = total;
+	__u64 sum = 0;
 	void *at;
 
+	// On Linux 6.1, `bpf_csum_diff` takes at most 512 bytes.
 	for (int i = 0; i < CHECKSUM_BLOCKS_MAX && left >= 512; i++) {
 		at = remaining_bytes(bytes, total, &left);
 		if (!in_bounds(at, 512, end))
 			return -1;
-		part = bpf_csum_diff(0, 0, at, 512, part);
+		sum += sum_block(at, 512);
 		left -= 512;
 	}
-	for (int i = 0; i < 7 && left >= sizeof(last); i++) {
+#pragma unroll
+	for (int size = 256; size; size /= 2) {
+		if (!(left & size))
+			continue;
 		at = remaining_bytes(bytes, total, &left);
-		if (!in_bounds(at, sizeof(last), end))
+		if (!in_bounds(at, size, end))
 			return -1;
-		part = bpf_csum_diff(0, 0, at, sizeof(last), part);
-		left -= sizeof(last);
+		sum += sum_block(at, size);
+		left -= size;
 	}
-	if (!left)
-		return part;
-	if (left >= sizeof(last))
-		return -1;
-	// The Linux 6.1 verifier needs proof that the length is nonzero and bounded. The barrier stops the compiler
-	// from optimizing that proof away.
-	asm volatile("" : "+r"(left));
-	left = (left - 1 & sizeof(last) - 1) + 1;
-	if (load_bytes(ctx, sizeof(struct ethhdr) + pkt->tag_len + pkt->length - left, last, left))
-		return -1;
-	return (__u32)bpf_csum_diff(0, 0, (void *)last, sizeof(last), part);
+	return left ? -1 : sum;
 }
 
 // Verifies the TCP or UDP checksum `found`. Returns 0 if it needs no change, and -1 if the packet must take
@@ -156,7 +168,7 @@ static __always_inline __s32 verify_checksum(hook_context *ctx, void *l4, void *
 	}
 	if (kernel_completes_checksum(ctx))
 		return found == fold(pkt->pseudo_sum) ? 0 : -1;
-	sum = sum_l4(ctx, l4, end, pkt);
+	sum = sum_l4(l4, end, pkt->l4_length);
 	if (sum < 0)
 		return -1;
 	if (fold(sum + pkt->pseudo_sum) == 0xffff)

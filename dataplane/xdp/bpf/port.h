@@ -185,10 +185,10 @@ struct {
 // Folds a 64-bit sum into a 16-bit one's complement sum.
 static __always_inline __u32 fold(__u64 sum)
 {
-	sum = (sum & 0xffffffff) + (sum >> 32);
-	sum = (sum & 0xffff) + (sum >> 16 & 0xffff) + (sum >> 32);
-	sum = (sum & 0xffff) + (sum >> 16);
-	return (sum & 0xffff) + (sum >> 16);
+	// Adding a value to its rotation leaves the sum of its halves, with the carry, in the upper half.
+	__u32 half = (sum + (sum << 32 | sum >> 32)) >> 32;
+
+	return (half + (half << 16 | half >> 16)) >> 16;
 }
 
 static __always_inline void count(__u32 counter)

@@ -37,6 +37,21 @@ fn one_way_flow_is_offloaded_until_its_first_reply() {
     assert_eq!([(); 2].map(|()| twins.exchange(&mut flow, &plain)), [[true, false], [true, true]]);
 }
 
+/// The checksum is summed in blocks, one for each bit of the length.
+#[root_test]
+fn checksum_covers_every_length() {
+    let mut twins = Twins::new("");
+    let mut flow = new_flow(true, false);
+    (0..2).for_each(|_| _ = twins.exchange(&mut flow, &PacketOptions::default()));
+    for payload_len in 1..=1_100 {
+        let options = PacketOptions { payload_len, ..PacketOptions::default() };
+        assert!(twins.send(&mut flow, 0, &options), "{payload_len}");
+        let mut damaged = flow.build_frame(0, &options);
+        *damaged.last_mut().unwrap() ^= 1;
+        assert!(twins.0.iter_mut().all(|node| !node.process_frame(0, &damaged).1), "{payload_len}");
+    }
+}
+
 #[root_test]
 fn direction_with_multi_buffer_frames_stays_in_the_engine() {
     let (mut twins, mut flow, plain) = (Twins::new(""), new_flow(true, false), PacketOptions::default());
