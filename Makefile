@@ -182,8 +182,8 @@ fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect th
 
 # The benchmarks also need the programs that Tidegate is compared with.
 bench: PACKAGES += $(BENCH_PACKAGES)
-bench: build ## benchmark against comparable software, print a table and write target/bench/report.json
-	$(SUDO) target/release/tidegate-lab bench
+bench: build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=readme takes 20 minutes
+	$(SUDO) target/release/tidegate-lab bench $(addprefix --only ,$(ONLY))
 
 ##@ Building and maintenance
 

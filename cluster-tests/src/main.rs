@@ -81,9 +81,9 @@ enum LabCommand {
         /// Check within seconds that the benchmarks work. Writes target/bench/quick.json and checks no targets.
         #[arg(long)]
         quick: bool,
-        /// Run only this benchmark.
-        #[arg(long, value_name = "NAME", value_parser = clap::builder::PossibleValuesParser::new(bench::BENCHMARKS.map(|(name, _)| name)))]
-        only: Option<String>,
+        /// Run only this benchmark, or with `readme` those of the README's table. May be repeated.
+        #[arg(long, value_name = "NAME", value_parser = clap::builder::PossibleValuesParser::new(bench::BENCHMARKS.map(|(name, _)| name).into_iter().chain([bench::readme_table::SELECTION])))]
+        only: Vec<String>,
     },
     /// Run every drill in a new lab with traffic, and write target/drill/summary.json.
     ///
@@ -278,7 +278,7 @@ fn main() -> ExitCode {
             Err(_) => unreachable!("clap takes exactly two"),
         },
         LabCommand::Bench { quick, only } => {
-            StopFlag::on_signals().and_then(|stop| bench::run(quick, only.as_deref(), &stop))
+            StopFlag::on_signals().and_then(|stop| bench::run(quick, &only, &stop))
         }
         LabCommand::Drill { only, controls: negative_controls, ecmp } => StopFlag::on_signals()
             .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls, ecmp }, &stop)),

@@ -2,8 +2,9 @@
 //! to the other.
 //!
 //! Each forwarder has its own lab, and its flows are established once in both directions. All labs exist at
-//! the same time and are measured in turn, so that background load affects them equally. The offered load
-//! saturates every forwarder, and the result is the rate at the sink.
+//! the same time and are measured in turn, so that background load affects them equally. The result is the rate at the
+//! sink. The generator limits the fast path and the bare redirect, and visits the flows in the order of their slots, so
+//! `closed_loop` is the better measure for those. `CPU time` is the receive thread's time per delivered frame.
 //!
 //! CPU 0 generates the frames. The fast path and its baselines run entirely on CPU 1, together with the sink. The
 //! workers and their baselines also use CPU 0, which receives the frames and queues them for CPU 1.
@@ -23,12 +24,6 @@ use crate::sys::StopFlag;
 pub const NAME: &str = "forward_established";
 /// The minimum ratio of the engine's rate to that of bare `afxdp`.
 const MIN_RATIO_TO_RAW_AFXDP: f64 = 0.85;
-/// The minimum ratio of the XDP fast path's rate to the kernel's.
-const MIN_RATIO_TO_KERNEL: f64 = 3.5;
-/// The minimum ratio of the XDP fast path's rate to that of a bare redirect.
-const MIN_RATIO_TO_REDIRECT: f64 = 0.85;
-/// The minimum ratio of the XDP fast path's rate to that of Open vSwitch.
-const MIN_RATIO_TO_OVS: f64 = 3.0;
 const NEW_ROUTE_ROUNDS: u32 = 5;
 /// The number of frames per flow for the counter check, in addition to the frame that established the flow.
 const CHECK_FRAMES_PER_FLOW: u32 = 2;
@@ -101,7 +96,8 @@ impl Comparison<'_> {
         check_counters(&xdp, &self.flows)?;
         let testbeds = [&xdp, &self.kernel, &tc, &self.start(ForwarderKind::BareRedirect)?, &self.ovs];
         // Open vSwitch busy-polls, so it cannot share its CPU with a receive thread.
-        let threads = testbeds[..4].iter().map(|testbed| ReceiveThread::start(&testbed.lab().node()));
+        let threads =
+            testbeds[..4].iter().map(|testbed| ReceiveThread::start(&testbed.lab().node(), "outside"));
         let [xdp, kernel, tc, redirect, ovs] =
             self.measure(testbeds, &threads.collect::<Result<Vec<_>, _>>()?)?;
         let new_route_runs = (0..self.scale.rounds.min(NEW_ROUTE_ROUNDS)).map(|round| {
@@ -111,9 +107,9 @@ impl Comparison<'_> {
         let new_route_runs = new_route_runs.collect::<Result<_, _>>()?;
         let new_route_case = format!("{}, a second after a new route", self.case);
         Ok(vec![
-            self.rate_row(METHOD, "", &xdp, &kernel, Some(MIN_RATIO_TO_KERNEL)),
-            self.rate_row(METHOD, "", &xdp, &redirect, Some(MIN_RATIO_TO_REDIRECT)),
-            self.rate_row(OVS_METHOD, "", &xdp, &ovs, Some(MIN_RATIO_TO_OVS)),
+            self.rate_row(METHOD, "", &xdp, &kernel, None),
+            self.rate_row(METHOD, "", &xdp, &redirect, None),
+            self.rate_row(OVS_METHOD, "", &xdp, &ovs, None),
             self.time_row(&xdp, &kernel),
             self.time_row(&xdp, &redirect),
             METHOD.build_row(

@@ -30,7 +30,7 @@ pub enum ForwarderKind {
     Tidegate,
     /// The daemon in TC mode.
     TcMode,
-    /// An XDP program that only rewrites MAC addresses, from the client to the server.
+    /// An XDP program that only rewrites MAC addresses.
     BareRedirect,
     /// The daemon with the XDP fast path disabled.
     EngineOnly,
@@ -67,8 +67,8 @@ pub(super) struct ForwarderLab {
     kind: ForwarderKind,
     // Drop order: processes and XDP programs must be gone before their interfaces are removed.
     ovs: Option<OpenVSwitch>,
-    _pass_programs: Vec<XdpPassProgram>,
-    _redirect_program: Option<aya::Ebpf>,
+    pass_programs: Vec<XdpPassProgram>,
+    _redirect_programs: Vec<aya::Ebpf>,
     _sysctls: Vec<SysctlGuard>,
     lab: Lab,
 }
@@ -95,8 +95,8 @@ impl ForwarderLab {
         let mut forwarder: ForwarderLab = ForwarderLab {
             kind,
             ovs: None,
-            _pass_programs: Vec::new(),
-            _redirect_program: None,
+            pass_programs: Vec::new(),
+            _redirect_programs: Vec::new(),
             _sysctls: Vec::new(),
             lab,
         };
@@ -105,20 +105,18 @@ impl ForwarderLab {
             ForwarderKind::RawAfXdp => return Ok(forwarder),
             ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {}
             ForwarderKind::BareRedirect => {
-                let macs = [(&node, "inside"), (&forwarder.lab.server(), "eth0")];
-                forwarder._redirect_program =
-                    Some(attach_redirect(&node, ["outside", "inside"], macs, None)?);
+                let hosts = [forwarder.lab.server(), forwarder.lab.client()];
+                for (ports, host) in [["outside", "inside"], ["inside", "outside"]].into_iter().zip(&hosts) {
+                    let macs = [(&node, ports[1]), (host, "eth0")];
+                    forwarder._redirect_programs.push(attach_redirect(&node, ports, macs, None)?);
+                }
                 return Ok(forwarder);
             }
-            // Without an XDP program, a veth accepts the generator's frames only with GRO.
-            ForwarderKind::TcMode => {
-                set_offloads(&node, "outside gro on")?;
-                set_offloads(&node, "inside gro on")?;
-            }
+            ForwarderKind::TcMode => forwarder.receive_with_gro()?,
             ForwarderKind::Conntrack => {
                 forwarder._sysctls = prepare_conntrack(&node, capacity, FORWARDER_CPU)?;
                 for port in ["outside", "inside"] {
-                    forwarder._pass_programs.push(XdpPassProgram::attach(&node, port)?);
+                    forwarder.pass_programs.push(XdpPassProgram::attach(&node, port)?);
                 }
             }
             ForwarderKind::OpenVSwitch => forwarder.ovs = Some(start_ovs(&forwarder.lab, capacity, stop)?),
@@ -126,6 +124,14 @@ impl ForwarderLab {
         node.ip(&format!("route add {CLIENT_PREFIX} via {} dev outside", forwarder.lab.plan().client.ipv4))?;
         forwarder.resolve_neighbours()?;
         Ok(forwarder)
+    }
+
+    /// A veth accepts XDP frames only with GRO or an XDP program. Removes the programs that served only that purpose.
+    pub(super) fn receive_with_gro(&mut self) -> Result<(), LabError> {
+        self.pass_programs.clear();
+        ["outside gro on", "inside gro on"]
+            .iter()
+            .try_for_each(|settings| set_offloads(&self.lab.node(), settings))
     }
 
     pub(super) fn kind(&self) -> ForwarderKind {

@@ -2,6 +2,7 @@
 
 pub mod balance;
 pub mod bulk_tcp;
+pub mod closed_loop;
 pub mod connect_rate;
 pub mod connections;
 mod cpu;
@@ -47,7 +48,8 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 27] = [
+pub const BENCHMARKS: [(&str, BenchFn); 28] = [
+    (closed_loop::NAME, closed_loop::run),
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
@@ -136,9 +138,9 @@ impl BenchScale {
     }
 }
 
-/// Runs all benchmarks, or the one named by `only`, then updates the report and prints its table. A missed
+/// Runs all benchmarks, or those named by `only`, then updates the report and prints its table. A missed
 /// threshold is reported, but is not an error.
-pub fn run(quick: bool, only: Option<&str>, stop: &StopFlag) -> Result<(), LabError> {
+pub fn run(quick: bool, only: &[String], stop: &StopFlag) -> Result<(), LabError> {
     require_release_builds()?;
     require_root()?;
     let scale = BenchScale::new(quick);
@@ -147,9 +149,11 @@ pub fn run(quick: bool, only: Option<&str>, stop: &StopFlag) -> Result<(), LabEr
     let path = Path::new(REPORT_PATH).with_file_name(if quick { "quick.json" } else { "report.json" });
     let bad_report = |error: report::ReportError| LabError::CheckFailed(error.to_string());
     let mut failed: Vec<String> = Vec::new();
-    for (name, run) in BENCHMARKS
-        .iter()
-        .filter(|(name, _)| only.is_none_or(|only| only == *name || tunnels::is_part_of(only, name)))
+    let selects = |selection: &str, name: &str| {
+        selection == name || tunnels::is_part_of(selection, name) || readme_table::is_part_of(selection, name)
+    };
+    for (name, run) in
+        BENCHMARKS.iter().filter(|(name, _)| only.is_empty() || only.iter().any(|only| selects(only, name)))
     {
         match run(&scale, stop, &mut log) {
             // Save after each benchmark, so that a later failure loses no results.

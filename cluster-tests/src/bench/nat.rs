@@ -11,9 +11,8 @@ use crate::LabError;
 use crate::sys::StopFlag;
 
 pub const NAME: &str = "forward_translated";
-/// The minimum ratios to the kernel's rate: for established flows, for established flows without the XDP fast
-/// path, and for new flows.
-const MIN_RATE_RATIOS: [f64; 3] = [2.0, 1.2, 1.25];
+/// The minimum ratios to the kernel's rate: for established flows without the XDP fast path, and for new flows.
+const MIN_RATE_RATIOS: [f64; 2] = [1.2, 1.25];
 const ESTABLISHED_FLOW_COUNT: u32 = 100_000;
 
 const METHOD: BenchMethod<'_> = BenchMethod {
@@ -32,13 +31,13 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     progress(&format!("{NAME}: setting up the flows"));
     let mut kernel = Testbed::with_established_nat_flows(ForwarderKind::Conntrack, flows, stop)?;
     for (case, kind, threshold) in [
-        ("100k, engine", ForwarderKind::EngineOnly, MIN_RATE_RATIOS[1]),
-        ("100k", ForwarderKind::Tidegate, MIN_RATE_RATIOS[0]),
+        ("100k, engine", ForwarderKind::EngineOnly, scale.threshold(MIN_RATE_RATIOS[0])),
+        ("100k", ForwarderKind::Tidegate, None),
     ] {
         let testbeds = [Testbed::with_established_nat_flows(kind, flows, stop)?, kernel];
         let is_fastpath = kind == ForwarderKind::Tidegate;
         for testbed in testbeds.iter().filter(|_| is_fastpath) {
-            ReceiveThread::start(&testbed.lab().node())?;
+            ReceiveThread::start(&testbed.lab().node(), "outside")?;
         }
         let cpu_placement = if is_fastpath { forward::METHOD.cpu_placement } else { METHOD.cpu_placement };
         let runs = measure_rounds(scale, case, progress, |index| {
@@ -49,7 +48,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
             ForwarderKind::Conntrack.name(),
             "kpps",
             BetterWhen::Higher,
-            scale.threshold(threshold),
+            threshold,
             runs,
         ));
         let [_, reused] = testbeds;
@@ -63,7 +62,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     let runs = measure_rounds(scale, case, progress, |index| {
         measure_setup_rate(&testbeds[index], scale.window, stop)
     })?;
-    let threshold = scale.threshold(MIN_RATE_RATIOS[2]);
+    let threshold = scale.threshold(MIN_RATE_RATIOS[1]);
     rows.push(METHOD.build_row(
         case,
         ForwarderKind::Conntrack.name(),

@@ -4,6 +4,9 @@
 //! are measured in turn, and the table is flushed before every run. The result is the rate at the sink. Each
 //! forwarder's counters verify that every delivered frame created a session: first for a known number of slowly
 //! sent frames, then for every run.
+//!
+//! In TC mode, each first packet crosses the internal pair twice. `bpf_redirect_peer` would gain under 10%, but skips qdiscs
+//! and the peer's XDP program.
 
 use std::time::Duration;
 
@@ -37,7 +40,8 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 
 /// Compares Tidegate with the kernel and with Open vSwitch.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
-    let scale = &scale.in_short_rounds();
+    // Single rounds in TC mode differ by a factor of two.
+    let scale = &BenchScale { rounds: if scale.is_full_run { 21 } else { 1 }, ..scale.in_short_rounds() };
     progress(&format!("{NAME}: making the labs"));
     let kinds: [ForwarderKind; 4] = [
         ForwarderKind::Tidegate,

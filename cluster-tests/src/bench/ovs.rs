@@ -2,6 +2,9 @@
 //!
 //! The poll mode driver (PMD) thread busy-polls, and would take CPU time from the forwarders in other labs. The
 //! switch is therefore stopped with SIGSTOP except while a [`RunGuard`] exists.
+//!
+//! Its flow caches are off, because a few megaflows match all traffic. `TIDEGATE_BENCH_OVS` takes `ovs-vsctl` commands for
+//! other settings. Its connection limit equals Tidegate's capacity, and its timeouts outlast the measurement.
 
 use std::ffi::OsStr;
 use std::fs::File;

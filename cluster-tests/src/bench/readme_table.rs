@@ -2,36 +2,42 @@
 
 use super::report::{BenchReport, BenchRow, BetterWhen, format_ratio};
 
-/// The rows of the README's table: benchmark name, case and label.
-const README_ROWS: [(&str, &str, &str); 14] = [
-    ("forward_established", "1M", "Packets per second in the kernel, with 1 million sessions"),
-    ("forward_established", "1M, TC mode", "The same, in TC mode"),
-    ("forward_established", "1M, engine", "The same, through an AF_XDP worker"),
-    ("forward_asymmetric", "100k", "Packets per second through an active/active pair (Linux: one node)"),
-    ("forward_new_flows", "each packet", "New UDP sessions per second, through an AF_XDP worker"),
-    ("forward_new_flows", "TC mode", "The same, in TC mode"),
-    ("iperf3", "default offloads", "iperf3"),
-    ("iperf3", "TC mode", "The same, in TC mode"),
-    ("connect_rate", "32 at a time", "TCP connections per second, with real hosts on the same CPUs"),
-    ("connect_rate", "TC mode", "The same, in TC mode"),
-    ("generated_connections", "1 node", "Generated TCP connections per second"),
-    ("replicated_setups", "UDP, 2 nodes", "New UDP sessions per second, replicated to a peer"),
-    ("takeover", "1M", "Takeover of 1 million sessions, after failure detection"),
-    ("ha_failover", "holder killed", "Interruption of a flow when the active node is killed"),
+/// The value of `--only` that selects the benchmarks of the table.
+pub const SELECTION: &str = "readme";
+
+/// The rows of the README's table: benchmark name, case, label and mode.
+const README_ROWS: [[&str; 4]; 12] = [
+    ["closed_loop", "1k", "Packets per CPU second, 1,000 flows", "XDP"],
+    ["closed_loop", "1k, TC mode", "Packets per CPU second, 1,000 flows", "TC"],
+    ["closed_loop", "1M scattered", "Packets per CPU second, a million flows", "XDP"],
+    ["forward_new_flows", "each packet", "New UDP flows per second", "XDP"],
+    ["forward_new_flows", "TC mode", "New UDP flows per second", "TC"],
+    ["iperf3", "default offloads", "iperf3", "XDP"],
+    ["iperf3", "TC mode", "iperf3", "TC"],
+    ["connect_rate", "32 at a time", "Real TCP connections per second", "XDP"],
+    ["connect_rate", "TC mode", "Real TCP connections per second", "TC"],
+    ["first_sync", "1M sessions", "First sync of a million sessions", "XDP"],
+    ["ha_failover", "holder killed", "Pause when the active node is killed", "XDP"],
+    ["balance", "two LANs, 40 Mbit/s to each node", "A pair with `balance`, on 40 Mbit/s links", "TC"],
 ];
+
+pub(super) fn is_part_of(selection: &str, name: &str) -> bool {
+    selection == SELECTION && README_ROWS.iter().any(|[benchmark, ..]| *benchmark == name)
+}
 
 /// Returns the table as Markdown, or an empty string if the report has none of its rows. Rows that were not
 /// measured are omitted. A row measured on a different kernel from the first row names its kernel.
 pub fn render(report: &BenchReport) -> String {
-    let find_row = |(name, case, label): &(&str, &str, &'static str)| {
-        let mut against_linux = report.rows.iter().filter(|row| row.baseline.contains("conntrack"));
-        let row = against_linux.find(|row| row.name == *name && row.case == *case)?;
-        Some((row, *label))
+    let find_row = |[name, case, label, mode]: [&'static str; 4]| {
+        let mut rows =
+            report.rows.iter().filter(|row| !["bare_redirect", "openvswitch"].contains(&&*row.baseline));
+        Some((rows.find(|row| row.name == name && row.case == case)?, label, mode))
     };
-    let rows: Vec<(&BenchRow, &str)> = README_ROWS.iter().filter_map(find_row).collect();
-    let Some(kernel) = rows.first().map(|(row, _)| &row.kernel) else { return String::new() };
-    let mut text = format!("| Linux {kernel} | Tidegate | Linux | Ratio |\n|---|---:|---:|---:|\n");
-    for (row, label) in rows {
+    let rows: Vec<(&BenchRow, &str, &str)> = README_ROWS.into_iter().filter_map(find_row).collect();
+    let Some(kernel) = rows.first().map(|(row, ..)| &row.kernel) else { return String::new() };
+    let mut text =
+        format!("| Linux {kernel} | Mode | Tidegate | Baseline | Ratio |\n|---|---|---:|---:|---:|\n");
+    for (row, label, mode) in rows {
         let baseline_note =
             if row.baseline == "nf_conntrack" { String::new() } else { format!(" ({})", row.baseline) };
         let kernel_note =
@@ -39,7 +45,9 @@ pub fn render(report: &BenchReport) -> String {
         let [ours, theirs] = [row.ours, row.theirs].map(|value| format_value(value, &row.unit));
         let is_lost = if row.better == BetterWhen::Higher { row.ratio < 1.0 } else { row.ratio > 1.0 };
         let ratio = format!("{}{}", format_ratio(row.ratio), if is_lost { ", **slower**" } else { "" });
-        text.push_str(&format!("| {label}{kernel_note} | {ours} | {theirs}{baseline_note} | {ratio} |\n"));
+        text.push_str(&format!(
+            "| {label}{kernel_note} | {mode} | {ours} | {theirs}{baseline_note} | {ratio} |\n"
+        ));
     }
     text
 }
@@ -50,9 +58,9 @@ fn format_value(value: f64, unit: &str) -> String {
     match unit {
         "ms" if value >= 1_000.0 => format!("{:.1} s", value / 1e3),
         "ms" => format!("{value:.0} ms"),
-        "Gbit/s" => format!("{value:.1} Gbit/s"),
+        "s" | "Mbit/s" | "Gbit/s" => format!("{value:.1} {unit}"),
         "connections/s" => format!("{:.1}00", value / 1e3).replace('.', ","),
-        // The remaining units are kpps and thousands of sessions or connections per second.
+        // The remaining units are thousands of packets or sessions.
         _ if value >= 999.5 => {
             format!("{},{:03},000", value.round() as u64 / 1_000, value.round() as u64 % 1_000)
         }
@@ -91,17 +99,17 @@ mod tests {
     fn readme_table_formats_units_and_kernels() {
         let report = BenchReport {
             rows: vec![
-                row("takeover", "1M", "conntrackd", "ms", (6.2, 15_868.0), "6.1"),
-                row("forward_established", "1M", "bare_redirect", "kpps", (1.0, 1.0), "6.18"),
-                row("forward_established", "1M", "nf_conntrack", "kpps", (1_041.2, 201.0), "6.18"),
+                row("ha_failover", "holder killed", "conntrackd", "ms", (6.2, 15_868.0), "6.1"),
+                row("closed_loop", "1M scattered", "bare_redirect", "kpps", (1.0, 1.0), "6.18"),
+                row("closed_loop", "1M scattered", "nf_conntrack", "kpps", (1_041.2, 201.0), "6.18"),
                 row("forward_established", "1k", "nf_conntrack", "kpps", (1.0, 1.0), "6.18"),
                 row("connect_rate", "32 at a time", "nf_conntrack", "connections/s", (8_480.0, 1e4), "6.18"),
             ],
         };
-        let expected = "| Linux 6.18 | Tidegate | Linux | Ratio |\n|---|---:|---:|---:|\n\
-            | Packets per second in the kernel, with 1 million sessions | 1,041,000 | 201,000 | 5.18 |\n\
-            | TCP connections per second, with real hosts on the same CPUs | 8,500 | 10,000 | 0.85, **slower** |\n\
-            | Takeover of 1 million sessions, after failure detection (Linux 6.1) | 6 ms | 15.9 s (conntrackd) | 0.00039 |\n";
+        let expected = "| Linux 6.18 | Mode | Tidegate | Baseline | Ratio |\n|---|---|---:|---:|---:|\n\
+            | Packets per CPU second, a million flows | XDP | 1,041,000 | 201,000 | 5.18 |\n\
+            | Real TCP connections per second | XDP | 8,500 | 10,000 | 0.85, **slower** |\n\
+            | Pause when the active node is killed (Linux 6.1) | XDP | 6 ms | 15.9 s (conntrackd) | 0.00039 |\n";
         assert_eq!(render(&report), expected);
         assert_eq!(render(&BenchReport { rows: Vec::new() }), "");
     }

@@ -7,20 +7,21 @@ use super::forwarder_lab::FORWARDER_CPU;
 use crate::LabError;
 use crate::sys::{Netns, run_in};
 
-/// The kernel thread (threaded NAPI) that receives the frames of a node's `outside` interface. It also runs the rest of
+/// The kernel thread (threaded NAPI) that receives the frames of an interface. It also runs the rest of
 /// each frame's way, including the sink, and ends with the interface.
 pub(super) struct ReceiveThread {
-    pid: i32,
+    pub(super) pid: i32,
 }
 
 impl ReceiveThread {
     /// Starts the thread on [`FORWARDER_CPU`], in place of RPS. The interface needs an XDP program or GRO.
-    pub(super) fn start(node: &Netns) -> Result<ReceiveThread, LabError> {
-        let earlier = find_processes("napi/outside-")?;
-        let script = "cd /sys/class/net/outside && echo 0 >queues/rx-0/rps_cpus && echo 1 >threaded";
-        let output = run_in(Some(node), "sh", &["-c", script])?;
-        let Some(pid) = find_processes("napi/outside-")?.into_iter().find(|pid| !earlier.contains(pid))
-        else {
+    pub(super) fn start(netns: &Netns, ifname: &str) -> Result<ReceiveThread, LabError> {
+        let find_threads = || find_processes(&format!("napi/{ifname}-"));
+        let earlier = find_threads()?;
+        let script =
+            format!("cd /sys/class/net/{ifname} && echo 0 >queues/rx-0/rps_cpus && echo 1 >threaded");
+        let output = run_in(Some(netns), "sh", &["-c", &script])?;
+        let Some(pid) = find_threads()?.into_iter().find(|pid| !earlier.contains(pid)) else {
             return Err(LabError::CheckFailed(format!(
                 "cannot find the interface's NAPI thread; run the benchmark in the host's PID namespace. {}",
                 output.stderr

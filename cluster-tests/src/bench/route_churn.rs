@@ -30,7 +30,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     let start = |kind: ForwarderKind| -> Result<Testbed, LabError> {
         let testbed = Testbed::with_established_flows(kind, BenchFlows::through_lab(FLOW_COUNT), stop)?;
         change_routes(testbed.lab(), (0..route_count).map(|number| ("add", number)), Duration::ZERO)?;
-        ReceiveThread::start(&testbed.lab().node())?;
+        ReceiveThread::start(&testbed.lab().node(), "outside")?;
         Ok(testbed)
     };
     let (ours, kernel) = (start(ForwarderKind::Tidegate)?, start(ForwarderKind::Conntrack)?);

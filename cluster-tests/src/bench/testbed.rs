@@ -30,10 +30,10 @@ const LOSSLESS_IDLE_TIME: Duration = Duration::from_millis(5);
 const SEND_CALLS_PER_S: u32 = 2;
 
 /// A policy fragment for source NAT, with a pool that has enough ports for all flows.
-const SNAT_POLICY_TOML: &str = "\n[[nat_pool]]\nname = \"shared\"\naddresses = \"10.84.0.0/24\"\n\
+pub(super) const SNAT_POLICY_TOML: &str = "\n[[nat_pool]]\nname = \"shared\"\naddresses = \"10.84.0.0/24\"\n\
     [[source_nat]]\nname = \"clients\"\nfrom = \"outside\"\nto = \"inside\"\naddress = \"shared\"\n";
 /// The nftables equivalent of `SNAT_POLICY_TOML`.
-const NFT_SNAT_RULES: &str = "table ip nat {\n chain out {\n type nat hook postrouting priority srcnat;\n \
+pub(super) const NFT_SNAT_RULES: &str = "table ip nat {\n chain out {\n type nat hook postrouting priority srcnat;\n \
     oifname \"inside\" snat to 10.84.0.0-10.84.0.255\n }\n}\n";
 
 /// A lab that is ready for measurements.

@@ -2,7 +2,7 @@
 //!
 //! | module | reason |
 //! |---|---|
-//! | `bench_connections`, `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
+//! | `bench_closed_loop`, `bench_connections`, `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
 //! | `connections` | compares retransmissions with a separate run through the kernel |
 //! | `drills`, `ecmp` | checks interruptions against the product's guarantees |
 //! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must start at a given rate |
@@ -35,6 +35,7 @@ mod slow {
 }
 
 mod lab_itself {
+    mod bench_closed_loop;
     mod bench_connections;
     mod bench_frames;
     mod raw_endpoints;

@@ -4,6 +4,10 @@
 //! XDP programs play both endpoints, so that the result does not depend on the hosts' TCP stacks. A trial is
 //! valid if every segment of every connection arrives, and the firewall's own tables show that it tracked every
 //! connection to its close. `replication::connections` measures a replicating pair in the same way.
+//!
+//! Unlike in the RFC, trials last three seconds and have one response size. Tidegate removes closed sessions after 2 s, so
+//! only its trials include removals. The baselines verify checksums in software, because veth does not mark XDP frames as
+//! verified.
 
 mod conntrack_dump;
 mod endpoints;

@@ -47,7 +47,7 @@ impl EchoPair {
             (BenchPair::start_with_direct_links(spec, stop)?, BenchFlows::through_lab(FLOW_COUNT));
         let mut server: FrameSink = FrameSink::attach(&pair.lab().server(), "eth0", &flows)?;
         pair.send_first_frames(FLOW_COUNT, SETUPS_PER_S, 1, stop)?;
-        ReceiveThread::start(&pair.lab().node())?;
+        ReceiveThread::start(&pair.lab().node(), "outside")?;
         server.set_reflect(true)?;
         Ok(EchoPair {
             client: FrameSink::attach(&pair.lab().client(), "eth0", &flows)?,

@@ -2,6 +2,9 @@
 //!
 //! A node's time is that of its daemon and of its CPU's softirq thread. The first node's time also includes
 //! the generator's thread, because the kernel forwards frames and creates conntrack events in its context.
+//!
+//! Interrupts on an idle CPU belong to no thread, and are not counted. The baseline's time excludes keepalived, but includes
+//! the page faults of a growing cache. `CONFIG_IRQ_TIME_ACCOUNTING` would understate it.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{Scope, ScopedJoinHandle};

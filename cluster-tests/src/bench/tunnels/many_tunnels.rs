@@ -3,6 +3,9 @@
 //!
 //! The clients and the daemon share the machine's CPUs, so the setup rate is lower than on a dedicated node.
 //! The daemon's CPU time per setup is not affected.
+//!
+//! The password hash is a cheap one. Clients beyond 512 concurrent handshakes retry after 1 to 8 s, so reconnecting is
+//! slower than the initial setup, which has at most 256 concurrent logins.
 
 use std::time::Instant;
 

@@ -1,0 +1,97 @@
+//! `closed_loop`: the packets that a forwarder handles per second of CPU time.
+//!
+//! UDP frames circulate between two hosts, so no generator limits the rate. The time is that of the node's two receive
+//! threads, their CPU's softirq thread and the whole daemon. A lost frame fails the benchmark.
+//!
+//! Linux runs with `nf_conntrack_checksum=0`, because a NIC would verify checksums for it. The hosts' CPU decides in which
+//! cache the frames are, so every round measures both placements, and each row reports the one with the lower ratio.
+
+mod ring;
+
+pub use ring::{Ring, RingLoad};
+
+use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
+use super::testbed::{FORWARDER_CPU, ForwarderKind, GENERATOR_CPU};
+use super::{BenchResult, BenchScale, measure_rotating};
+use crate::LabError;
+use crate::sys::StopFlag;
+use ForwarderKind::{BareRedirect, Conntrack, TcMode, Tidegate};
+
+pub const NAME: &str = "closed_loop";
+const KINDS: [ForwarderKind; 4] = [Tidegate, Conntrack, TcMode, BareRedirect];
+const SMALL: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false };
+/// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
+const CASES: [(&str, RingLoad, Option<f64>); 4] = [
+    ("1k", SMALL, Some(4.5)),
+    ("1M scattered", RingLoad { flows: 1_000_000, ..SMALL }, Some(3.0)),
+    ("1k, NAT", RingLoad { has_nat: true, ..SMALL }, None),
+    ("1k, 1514 bytes", RingLoad { frame_len: 1_514, ..SMALL }, Some(3.0)),
+];
+const PLACEMENTS: [(usize, &str); 2] =
+    [(FORWARDER_CPU, "CPU 1: forwarder and hosts"), (GENERATOR_CPU, "CPU 0: hosts; CPU 1: forwarder")];
+
+/// Thousands of packets per CPU second, by placement, round and forwarder.
+type Rates = [Vec<[f64; KINDS.len()]>; PLACEMENTS.len()];
+
+pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    let mut rows = Vec::new();
+    for (case, load, target) in CASES {
+        progress(&format!("{NAME} {case}: setting up the flows"));
+        let rates = measure(load, scale, stop, &mut |text| progress(&format!("{NAME} {case}: {text}")))?;
+        rows.push(lower_row(case, &rates, [0, 1], target.and_then(|ratio| scale.threshold(ratio))));
+        rows.push(lower_row(case, &rates, [0, 3], None));
+        rows.push(lower_row(&format!("{case}, TC mode"), &rates, [2, 1], None));
+    }
+    Ok(rows)
+}
+
+fn measure(
+    load: RingLoad,
+    scale: &BenchScale,
+    stop: &StopFlag,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Rates, LabError> {
+    let mut rings = KINDS.iter().map(|kind| Ring::start(*kind, load, stop)).collect::<Result<Vec<_>, _>>()?;
+    let mut rates = Rates::default();
+    for round in 0..scale.rounds {
+        for ((cpu, _), rounds) in PLACEMENTS.iter().zip(&mut rates) {
+            let results =
+                measure_rotating(round, |index| Ok(rings[index].measure(*cpu, scale.window, stop)? / 1e3))?;
+            let named: Vec<_> =
+                KINDS.iter().zip(results).map(|(kind, rate)| format!("{} {rate:.0}", kind.name())).collect();
+            progress(&format!(
+                "round {}, hosts on CPU {cpu}: {} k per CPU second",
+                round + 1,
+                named.join(", ")
+            ));
+            rounds.push(results);
+        }
+    }
+    Ok(rates)
+}
+
+/// Compares two of [`KINDS`] in the placement that is worse for the first.
+fn lower_row(case: &str, rates: &Rates, [ours, theirs]: [usize; 2], target: Option<f64>) -> BenchRow {
+    let [shared, separate] = std::array::from_fn(|placement| {
+        let method = BenchMethod {
+            name: NAME,
+            generator: "240 UDP frames circulate between two XDP programs, over random flows, with valid checksums",
+            sink: "the client collects all frames after each round",
+            cpu_placement: PLACEMENTS[placement].1,
+        };
+        let runs = rates[placement].iter().map(|round| BenchRun::new(round[ours], round[theirs])).collect();
+        method.build_row(case, KINDS[theirs].name(), "k packets/CPU s", BetterWhen::Higher, target, runs)
+    });
+    if shared.ratio <= separate.ratio { shared } else { separate }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_row_has_its_own_worse_placement() {
+        let rates = [vec![[8.0, 2.0, 4.0, 9.0]], vec![[5.0, 1.0, 1.5, 9.0]]];
+        assert_eq!([[0, 1], [2, 1]].map(|pair| lower_row("1k", &rates, pair, None).ratio), [4.0, 1.5]);
+    }
+}

@@ -1,0 +1,180 @@
+//! One forwarder between the hosts of `bpf/closed_loop.bpf.c`.
+
+use std::time::{Duration, Instant};
+
+use aya::maps::{Array, MapData};
+use aya::{Ebpf, EbpfLoader};
+
+use crate::LabError;
+use crate::bench::cpu::{ThreadSnapshot, find_ksoftirqd, pin_process};
+use crate::bench::forwarder_lab::{FORWARDER_CPU, ForwarderKind, ForwarderLab};
+use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, missing_symbol_error};
+use crate::bench::netfilter::add_nft_rules;
+use crate::bench::receive_thread::ReceiveThread;
+use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
+use crate::lab::Lab;
+use crate::sys::{Netns, StopFlag, run_in};
+use crate::traffic::PacketSocket;
+
+const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/closed_loop.bpf.o"));
+/// The indices in the map `variables`.
+const IS_RUNNING: u32 = 0;
+const REQUESTS: u32 = 1;
+const COLLECTED: u32 = 2;
+/// A veth queue has 256 slots, so the test bed cannot lose a frame.
+const CIRCULATING_FRAMES: u64 = 240;
+const HEADERS_LEN: usize = 42;
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(2);
+const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy)]
+pub struct RingLoad {
+    pub flows: u32,
+    pub frame_len: usize,
+    pub has_nat: bool,
+}
+
+pub struct Ring {
+    // Drop order: XDP programs must be detached before their interfaces are removed.
+    _hosts: Ebpf,
+    variables: Array<MapData, u64>,
+    injector: PacketSocket,
+    frame: Vec<u8>,
+    host_pids: Vec<i32>,
+    /// The processes whose CPU time counts.
+    node_pids: Vec<i32>,
+    forwarder: ForwarderLab,
+}
+
+impl Ring {
+    /// Creates the lab, and establishes all flows in both directions.
+    pub fn start(kind: ForwarderKind, load: RingLoad, stop: &StopFlag) -> Result<Ring, LabError> {
+        let capacity = (load.flows + load.flows / 3).max(10_000);
+        let policy = if load.has_nat { SNAT_POLICY_TOML } else { "" };
+        let mut forwarder = ForwarderLab::start_with_policy(kind, capacity, policy, stop)?;
+        let node = forwarder.lab().node();
+        let mut node_pids = Vec::from_iter(find_ksoftirqd(FORWARDER_CPU)?);
+        match kind {
+            ForwarderKind::BareRedirect => {}
+            ForwarderKind::Conntrack => {
+                forwarder.receive_with_gro()?;
+                run_script(&node, "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum")?;
+                add_nft_rules(&node, if load.has_nat { NFT_SNAT_RULES } else { "" })?;
+            }
+            _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
+        }
+        let lab = forwarder.lab();
+        let mut hosts = attach_hosts(lab, BenchFlows::through_lab(load.flows))?;
+        let mut host_pids = Vec::new();
+        for (host, port) in [(lab.client(), "outside"), (lab.server(), "inside")] {
+            host_pids.push(ReceiveThread::start(&host, "eth0")?.pid);
+            node_pids.push(ReceiveThread::start(&node, port)?.pid);
+        }
+        let injector = PacketSocket::open_sender(&node, "outside")?;
+        let mut frame = Vec::new();
+        etherparse::PacketBuilder::ethernet2(injector.mac(), interface_mac(&lab.client(), "eth0")?)
+            .ipv4([0; 4], [0; 4], 1)
+            .udp(0, 0)
+            .write(&mut frame, &vec![0; load.frame_len - HEADERS_LEN])
+            .map_err(|error| LabError::CheckFailed(format!("cannot build a frame: {error}")))?;
+        let variables = hosts.take_map("variables").ok_or_else(|| missing_symbol_error("variables"))?;
+        let variables = variables.try_into().map_err(bpf_error)?;
+        let mut ring = Ring { _hosts: hosts, variables, injector, frame, host_pids, node_pids, forwarder };
+        if kind.has_sessions() {
+            ring.establish_flows(load.flows.into(), stop)?;
+        }
+        Ok(ring)
+    }
+
+    pub fn lab(&self) -> &Lab {
+        self.forwarder.lab()
+    }
+
+    /// Returns the packets per second of the node's CPU time. Fails if a frame is lost.
+    pub fn measure(&mut self, host_cpu: usize, window: Duration, stop: &StopFlag) -> Result<f64, LabError> {
+        self.move_hosts(host_cpu)?;
+        let requests_before = self.read(REQUESTS)?;
+        let before = ThreadSnapshot::read(&self.node_pids)?;
+        self.circulate(|_| stop.sleep(window), stop)?;
+        let cpu_ns: u64 = ThreadSnapshot::read(&self.node_pids)?.since(&before).values().sum();
+        Ok(2e9 * (self.read(REQUESTS)? - requests_before) as f64 / cpu_ns as f64)
+    }
+
+    fn establish_flows(&mut self, flows: u64, stop: &StopFlag) -> Result<(), LabError> {
+        self.circulate(|ring| ring.wait_for(REQUESTS, 2 * flows, SETUP_TIMEOUT, stop), stop)?;
+        match self.forwarder.sessions_in_use()? {
+            sessions if sessions >= flows => Ok(()),
+            sessions => Err(self.failure(&format!("has {sessions} sessions for {flows} flows"))),
+        }
+    }
+
+    /// On another CPU, the hosts poll on a timer, so that the node does not pay for waking them.
+    fn move_hosts(&self, cpu: usize) -> Result<(), LabError> {
+        let (polls, pause_ns) = if cpu == FORWARDER_CPU { (0, 0) } else { (100, 20_000) };
+        let script = format!(
+            "cd /sys/class/net/eth0; echo {polls} >napi_defer_hard_irqs; echo {pause_ns} >gro_flush_timeout"
+        );
+        [self.lab().client(), self.lab().server()].iter().try_for_each(|host| run_script(host, &script))?;
+        self.host_pids.iter().try_for_each(|pid| pin_process(*pid, cpu))
+    }
+
+    fn circulate(
+        &mut self,
+        wait: impl FnOnce(&Ring) -> Result<(), LabError>,
+        stop: &StopFlag,
+    ) -> Result<(), LabError> {
+        self.variables.set(COLLECTED, 0, 0).map_err(bpf_error)?;
+        self.variables.set(IS_RUNNING, 1, 0).map_err(bpf_error)?;
+        let injected = self.injector.send_all((0..CIRCULATING_FRAMES).map(|_| &self.frame[..]));
+        let result =
+            injected.map_err(|error| LabError::system("inject the frames", error)).and_then(|()| wait(self));
+        self.variables.set(IS_RUNNING, 0, 0).map_err(bpf_error)?;
+        result.and_then(|()| self.wait_for(COLLECTED, CIRCULATING_FRAMES, COLLECTION_TIMEOUT, stop))
+    }
+
+    fn wait_for(
+        &self,
+        variable: u32,
+        frames: u64,
+        timeout: Duration,
+        stop: &StopFlag,
+    ) -> Result<(), LabError> {
+        let deadline = Instant::now() + timeout;
+        while self.read(variable)? < frames {
+            if Instant::now() > deadline {
+                return Err(
+                    self.failure(&format!("returned only {} of {frames} frames", self.read(variable)?))
+                );
+            }
+            stop.sleep(POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+
+    fn read(&self, variable: u32) -> Result<u64, LabError> {
+        self.variables.get(&variable, 0).map_err(bpf_error)
+    }
+
+    fn failure(&self, predicate: &str) -> LabError {
+        LabError::CheckFailed(format!("{} {predicate}", self.forwarder.kind().name()))
+    }
+}
+
+fn attach_hosts(lab: &Lab, flows: BenchFlows) -> Result<Ebpf, LabError> {
+    let mut programs = EbpfLoader::new()
+        .override_global("CLIENT_BASE", &u32::from(flows.client_base), true)
+        .override_global("SERVER", &u32::from(flows.server), true)
+        .override_global("SERVER_PORT", &u32::from(flows.server_port), true)
+        .override_global("FLOWS", &flows.count, true)
+        .load(BPF_OBJECT)
+        .map_err(bpf_error)?;
+    lab.client().run(|| attach_xdp(&mut programs, "client", "eth0"))??;
+    lab.server().run(|| attach_xdp(&mut programs, "server", "eth0"))??;
+    Ok(programs)
+}
+
+fn run_script(netns: &Netns, script: &str) -> Result<(), LabError> {
+    let output = run_in(Some(netns), "sh", &["-ec", script])?;
+    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("{script}: {}", output.stderr)))
+}
