@@ -18,7 +18,7 @@ const README_ROWS: [[&str; 4]; 12] = [
     ["connect_rate", "TC mode", "Real TCP connections per second", "TC"],
     ["first_sync", "1M sessions", "First sync of a million sessions", "XDP"],
     ["ha_failover", "holder killed", "Pause when the active node is killed", "XDP"],
-    ["balance", "two LANs, 40 Mbit/s to each node", "A pair with `balance`, on 40 Mbit/s links", "TC"],
+    ["balance", "two LANs, 40 Mbit/s to each node", "A pair with `balance`, on 40 Mbit/s links", "XDP"],
 ];
 
 pub(super) fn is_part_of(selection: &str, name: &str) -> bool {

@@ -1,10 +1,11 @@
-//! Groups the commands in the top-level help under headings, which clap cannot do by itself.
+//! Helps users find commands in ways that clap lacks: headings in the top-level help, and suggestions of nested commands.
 
 use clap::Command;
 use clap::builder::styling::Style;
+use clap::error::{ContextKind, ContextValue};
 
 /// The headings in display order, each with the names of its commands.
-const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
+pub(super) const COMMAND_GROUPS: [(&str, &[&str]); 7] = [
     ("Run", &["run", "port", "namespace"]),
     ("Monitor", &["status", "top", "events", "session"]),
     ("Troubleshoot", &["explain", "drops", "probe", "support-bundle"]),
@@ -36,6 +37,19 @@ pub(super) fn with_grouped_help(root: Command) -> Command {
     }
     template.push_str(&format!("{header}Options:{header:#}\n{{options}}{{after-help}}"));
     root.help_template(template)
+}
+
+/// If an unknown command exists below another one, suggests that instead of a similar name.
+pub(super) fn suggest_nested_commands(root: &Command, error: &mut clap::Error) {
+    let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else { return };
+    let parents = root
+        .get_subcommands()
+        .filter(|parent| parent.find_subcommand(typed).is_some_and(|it| !it.is_hide_set()));
+    let paths: Vec<String> = parents.map(|parent| format!("{root} {parent} {typed}")).collect();
+    // A name such as `show` is too common to tell what the user means.
+    if let [path] = &paths[..] {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String(path.clone()));
+    }
 }
 
 /// Returns the one-line description of a top-level command.
@@ -90,6 +104,23 @@ mod tests {
             for (name, text) in rows.into_iter().filter(|(name, _)| *name != "help") {
                 assert_eq!(text.trim(), root.find_subcommand(name).unwrap().get_about().unwrap().to_string());
             }
+        }
+    }
+
+    #[test]
+    fn nested_commands_are_suggested() {
+        for (typed, suggestion) in [
+            ("drain", "'tidegate node drain'"),
+            ("cluster drain", "'tidegate node drain'"),
+            ("failover", "'tidegate cluster failover'"),
+            ("switchover --to fw-2", "'tidegate cluster switchover'"),
+            ("-o json capture", "'tidegate session capture'"),
+            ("dril", "'drill'"),
+        ] {
+            let words = ["tidegate"].into_iter().chain(typed.split(' '));
+            let mut error = Cli::command().try_get_matches_from(words).unwrap_err();
+            suggest_nested_commands(&Cli::command(), &mut error);
+            assert!(error.to_string().contains(suggestion), "{error}");
         }
     }
 

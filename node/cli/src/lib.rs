@@ -122,7 +122,8 @@ pub struct DaemonEntryPoints {
 pub fn main(daemon: &DaemonEntryPoints) -> ExitCode {
     let cli = match parse_arguments() {
         Ok(cli) => cli,
-        Err(e) => {
+        Err(mut e) => {
+            help::suggest_nested_commands(&Cli::command(), &mut e);
             // Help and version output are not errors and go to stdout. A failure to print does not change the
             // exit code.
             let _ = e.print();

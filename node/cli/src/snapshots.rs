@@ -84,6 +84,24 @@ fn markdown(command: &Command) -> String {
     kept.join("\n\n")
 }
 
+fn grouped_index(root: &Command) -> String {
+    let mut table = "| Group | Command | Purpose | Subcommands |\n|---|---|---|---|".to_owned();
+    for (mut heading, names) in crate::help::COMMAND_GROUPS {
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let nested = command.get_subcommands().filter(|nested| !nested.is_hide_set());
+            let links: Vec<_> =
+                nested.map(|nested| format!("[{nested}](#tidegate-{command}-{nested})")).collect();
+            table += &format!(
+                "\n| {} | [`{command}`](#tidegate-{command}) | {} | {} |",
+                std::mem::take(&mut heading),
+                command.get_about().unwrap(),
+                links.join(", ")
+            );
+        }
+    }
+    table
+}
+
 #[test]
 fn snapshot_of_command_page() {
     let filters = markdown(&tidegate_api::SessionQuery::augment_args(Command::new("filters")));
@@ -91,6 +109,6 @@ fn snapshot_of_command_page() {
     let commands = markdown(&for_reference_page(Cli::command()));
     tidegate_snapshots::manual::check_page(
         "reference/cli.md",
-        [("filters", filters), ("commands", commands)],
+        [("index", grouped_index(&Cli::command())), ("filters", filters), ("commands", commands)],
     );
 }

@@ -53,12 +53,17 @@ use tunnel::TunnelCommand;
 #[command(after_help = "\
 Examples:
   tidegate status
+  tidegate policy edit
   tidegate policy check policy.toml
   tidegate policy apply policy.toml --confirm-within 5m
   tidegate session list --protocol tcp --destination-port 443
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
+  tidegate drops --follow
+  tidegate session capture --destination-port 53 --write dns.pcapng
+  tidegate block 198.51.100.7 --for 1h
   tidegate events --since 1h
   tidegate cluster switchover --to fw-2
+  tidegate node drain
 
 Files:
   /etc/tidegate/node.toml    Settings of this machine
