@@ -95,15 +95,6 @@ static __always_inline __u64 tuple_differs(const struct fastpath_entry *entry, c
 	       (entry->dst.low ^ dst->low) | (entry->src_port ^ src_port) | (entry->dst_port ^ dst_port);
 }
 
-// Returns a pointer to the last `left` of the `total` bytes at `bytes`. The pointer is recomputed each time,
-// because a pointer that is advanced gives the verifier a new state after every step, and all later code is
-// verified once per state.
-static __always_inline void *remaining_bytes(void *bytes, __u32 total, __u32 *left)
-{
-	asm volatile("" : "+r"(*left));
-	return bytes + (total - *left & 0x3fff);
-}
-
 // Sums a constant number of bytes, which must be a power of two. The result is not folded.
 static __always_inline __u64 sum_block(void *at, const int size)
 {
@@ -123,33 +114,38 @@ static __always_inline __u64 sum_block(void *at, const int size)
 	return sum;
 }
 
-// Returns the unfolded sum of the `total` bytes of a TCP or UDP header and payload, or -1 if they are too
-// long or cannot be read.
-static __always_inline __s64 sum_l4(void *bytes, void *end, const __u32 total)
+// Stores the unfolded sum of the `total` bytes of a TCP or UDP header and payload. Returns 0 if they are too long or
+// cannot be read. The verifier of Linux 6.1 follows every combination of blocks unless it learns nothing from them, so
+// no pointer is advanced, and no branch depends on the sum.
+static __always_inline int sum_l4(void *bytes, void *end, __u32 total, __u64 *result)
 {
-	__u32 left = total;
+	__u32 offset = total & -512;
 	__u64 sum = 0;
 	void *at;
 
 	// On Linux 6.1, `bpf_csum_diff` takes at most 512 bytes.
-	for (int i = 0; i < CHECKSUM_BLOCKS_MAX && left >= 512; i++) {
-		at = remaining_bytes(bytes, total, &left);
+	asm volatile("" : "+r"(offset));
+	for (int i = 0; i < CHECKSUM_BLOCKS_MAX && offset; i++) {
+		offset -= 512;
+		asm volatile("" : "+r"(offset));
+		at = bytes + (offset & 0x3fff);
 		if (!in_bounds(at, 512, end))
-			return -1;
+			return 0;
 		sum += sum_block(at, 512);
-		left -= 512;
 	}
+	if (offset)
+		return 0;
 #pragma unroll
 	for (int size = 256; size; size /= 2) {
-		if (!(left & size))
+		if (!(total & size))
 			continue;
-		at = remaining_bytes(bytes, total, &left);
+		at = bytes + (total & -2 * size & 0x3fff);
 		if (!in_bounds(at, size, end))
-			return -1;
+			return 0;
 		sum += sum_block(at, size);
-		left -= size;
 	}
-	return left ? -1 : sum;
+	*result = sum;
+	return 1;
 }
 
 // Verifies the TCP or UDP checksum `found`. Returns 0 if it needs no change, and -1 if the packet must take
@@ -158,7 +154,7 @@ static __always_inline __s64 sum_l4(void *bytes, void *end, const __u32 total)
 static __always_inline __s32 verify_checksum(hook_context *ctx, void *l4, void *end, const struct parsed_packet *pkt,
 					     __be16 found, __u32 partial)
 {
-	__s64 sum;
+	__u64 sum;
 
 	// UDP may have no checksum (RFC 768), which tunnels also use over IPv6 (RFC 6935).
 	if (!pkt->dst_port || (!found && pkt->protocol == IPPROTO_UDP)) {
@@ -168,8 +164,7 @@ static __always_inline __s32 verify_checksum(hook_context *ctx, void *l4, void *
 	}
 	if (kernel_completes_checksum(ctx))
 		return found == fold(pkt->pseudo_sum) ? 0 : -1;
-	sum = sum_l4(l4, end, pkt->l4_length);
-	if (sum < 0)
+	if (!sum_l4(l4, end, pkt->l4_length, &sum))
 		return -1;
 	if (fold(sum + pkt->pseudo_sum) == 0xffff)
 		return 0;
