@@ -130,9 +130,10 @@ check_fail2ban() {
   # After a crash, fail2ban adds only the missing block.
   await "fail2ban saves its bans" python3 -c 'import sqlite3; assert len(list(sqlite3.connect("db").execute("select ip from bips"))) == 2'
   kill -9 "$(cat pid)"
+  rm socket
   tg fw2 unblock 198.51.100.7 --why "fail2ban timed on $(uname -n)" >/dev/null
   kept=$(tg fw2 block -o json | jq -r '.blocks[0].number')
-  fail2ban -x start
+  fail2ban start
   await "both bans are restored" awk '/Restore Ban / { bans++ } END { exit bans < 2 }' "$dir/fail2ban.log"
   await "the missing block returns" has_blocks 2
   [[ $(tg fw2 block) = *$kept* ]] || fail "a restored ban has replaced its block"

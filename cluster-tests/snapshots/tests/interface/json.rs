@@ -32,6 +32,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("cli port release", "node/cli", "ReleaseOutput"),
     ("cli session capture", "node/cli", "CaptureReport"),
     ("cli tunnel status", "node/cli", "TunnelStatus"),
+    ("file blocks.json", "node/daemon", "NewerBlocks"),
     ("file identity.json", "sync/net", "IdentityFile"),
     ("file of an unfinished join", "sync/net", "PendingJoinFile"),
     ("file of a new member's peers", "sync", "Member"),
