@@ -67,6 +67,16 @@ impl OnLinkControlMessage {
         }
     }
 
+    /// Returns the IP address that an [`AddressReply`](Self::AddressReply) in `frame` is sent to.
+    pub(crate) fn reply_recipient(frame: &[u8]) -> Option<Addr> {
+        let packet = frame.get(ethernet::HEADER_LEN..)?;
+        let address = packet.get(24..)?;
+        match packet.starts_with(&ARP_FIXED_HEADER) {
+            true => address.first_chunk().copied().map(Addr::from_v4),
+            false => address.first_chunk().copied().map(Addr::from_v6),
+        }
+    }
+
     /// Returns true if this message, which was parsed from `frame`, is an unsolicited announcement.
     pub fn is_gratuitous(&self, frame: &[u8]) -> bool {
         let packet: &[u8] = &frame[ethernet::HEADER_LEN..];

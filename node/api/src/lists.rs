@@ -141,7 +141,7 @@ pub struct BlockRequest {
     /// timed block.
     #[serde(default)]
     pub if_needed: bool,
-    /// With `if_needed`, count only a block that has the same reason.
+    /// With `if_needed`, count only a block that has the same reason, and was made for at least as long.
     #[serde(default)]
     pub same_reason: bool,
     /// Refuse a new block if there are already 4,000.

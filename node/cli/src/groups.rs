@@ -259,7 +259,7 @@ async fn run_accept_node_differences(
     let rows: Vec<_> = accepted.chain(unaccepted).collect();
     match rows.is_empty() {
         true => print(&format!(
-            "node {} has the same zones, MTUs and routes as the other nodes; no action is needed\n",
+            "node {} has the same zones, MTUs and routes as the other nodes, and lacks no virtual service\n",
             reply.node
         ))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,

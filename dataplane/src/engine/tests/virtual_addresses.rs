@@ -429,6 +429,17 @@ fn takeover_asks_the_gateways_on_each_port() {
     let arp_count =
         |on| sent.iter().filter(|(_, port, frame)| *port == on && frame[12..14] == [8, 6]).count();
     assert_eq!([OUT, IN].map(arp_count), [2 + 8, 2]);
+    for reply in [
+        arp(mac, 2, (HOST_MAC, "10.1.0.200"), (mac, "10.1.0.254")),
+        icmpv6(
+            [HOST_MAC, mac],
+            ["fe80::99", "fd01::fe"],
+            255,
+            &neighbour_message(136, 0xe0, "fe80::99", &[]),
+        ),
+    ] {
+        assert_eq!(node.receive(OUT, &reply).0, Verdict::Consumed, "a reply must not count as a drop");
+    }
 }
 
 /// Fails if a neighbour behind an interface that had no carrier is never notified of a takeover, or if a node

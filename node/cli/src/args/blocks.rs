@@ -27,7 +27,7 @@ pub struct BlockArgs {
     /// given.
     #[arg(long, requires = "prefix")]
     pub if_needed: bool,
-    /// With --if-needed, count only a block that has the reason in --why.
+    /// With --if-needed, count only a block that has the reason in --why, and was made for at least as long.
     #[arg(long, requires = "if_needed")]
     pub same_reason: bool,
     /// Refuse a new block if there are already 4,000, so that automatic bans leave room for operators.

@@ -71,10 +71,15 @@ pub(super) async fn add_block(
     check_members_not_blocked(&node, prefix)?;
     let nat_warnings: Vec<String> = check_block_of_public_address(&node, prefix, yes)?;
     let active = node.core.address_lists.active_lists().blocked_prefixes;
+    let is_long_enough = |block: &Block| {
+        block
+            .expires_unix_ms
+            .is_none_or(|end| Some(end.saturating_sub(block.created_unix_ms) / 1_000) >= duration_s)
+    };
     let is_equivalent = |block: &Block| {
         block.prefix == prefix
             && (duration_s.is_some() || block.expires_unix_ms.is_none())
-            && (!same_reason || block.reason == reason)
+            && (!same_reason || block.reason == reason && is_long_enough(block))
     };
     if if_needed && let Some((number, block)) = active.iter().find(|(_, block)| is_equivalent(block)) {
         // fail2ban repeats thousands of bans at its start, which must not each wait for an absent peer.

@@ -23,43 +23,39 @@ pub(super) struct RulesetSummary {
 
 /// Queries the kernel for Tidegate's tables and for other firewalls.
 pub(super) async fn query_ruleset() -> Result<RulesetSummary, String> {
-    let mut output = run_nft(&["-j", "list chains"], "").await?;
-    let found = parse_nft_ruleset(&output);
-    // In nftables 1.0.6, `list counters` fetches the rules and set elements of all tables.
+    let mut summary = parse_chains(&run_nft(&["-j", "list chains"], "").await?);
+    // In nftables 1.0.6, `list counters` fetches the rules and set elements of all tables, and the JSON output of a
+    // table with a flag reads freed memory.
     for (name, exists) in [
-        (table::PERSISTENT_NFT_TABLE_NAME, found.has_persistent_table),
-        (table::PROCESS_OWNED_TABLE, found.has_process_owned_table),
+        (table::PERSISTENT_NFT_TABLE_NAME, summary.has_persistent_table),
+        (table::PROCESS_OWNED_TABLE, summary.has_process_owned_table),
     ] {
         if exists {
-            output += &run_nft(&["-j", "--terse", "list table inet", name], "").await?;
+            let listed = run_nft(&["--terse", "list table inet", name], "").await?;
+            summary.packets_dropped_by_own_tables += parse_refused_packets(&listed).unwrap_or(0);
         }
     }
-    Ok(parse_nft_ruleset(&output))
+    Ok(summary)
 }
 
-/// Parses the output of `nft -j`, which has one JSON document for each command.
-fn parse_nft_ruleset(output: &str) -> RulesetSummary {
+fn parse_refused_packets(table: &str) -> Option<u64> {
+    table.split_once("counter refused {")?.1.split_whitespace().nth(1)?.parse().ok()
+}
+
+fn parse_chains(json: &str) -> RulesetSummary {
     let mut summary = RulesetSummary::default();
-    for document in serde_json::Deserializer::from_str(output).into_iter::<Value>().flatten() {
-        for entry in document["nftables"].as_array().into_iter().flatten() {
-            let (chain, counter) = (&entry["chain"], &entry["counter"]);
-            let is_in_table = |it: &Value, table: &str| it["family"] == "inet" && it["table"] == table;
-            summary.has_persistent_table |= is_in_table(chain, table::PERSISTENT_NFT_TABLE_NAME);
-            summary.has_process_owned_table |= is_in_table(chain, table::PROCESS_OWNED_TABLE);
-            if is_in_table(counter, table::PERSISTENT_NFT_TABLE_NAME)
-                || is_in_table(counter, table::PROCESS_OWNED_TABLE)
-            {
-                summary.packets_dropped_by_own_tables += counter["packets"].as_u64().unwrap_or(0);
-            }
-            // firewalld rejects with its last rule instead of the chain policy.
-            let drops_by_default = chain["policy"] == "drop" || chain["name"] == "filter_INPUT";
-            if let (true, Some(family), Some(table)) = (
-                chain["hook"] == "input" && drops_by_default,
-                chain["family"].as_str(),
-                chain["table"].as_str(),
-            ) {
-                summary.other_firewall_tables.push(format!("{family} {table}"));
-            }
+    let document: Value = serde_json::from_str(json).unwrap_or_default();
+    for entry in document["nftables"].as_array().into_iter().flatten() {
+        let chain = &entry["chain"];
+        let is_in_table = |table: &str| chain["family"] == "inet" && chain["table"] == table;
+        summary.has_persistent_table |= is_in_table(table::PERSISTENT_NFT_TABLE_NAME);
+        summary.has_process_owned_table |= is_in_table(table::PROCESS_OWNED_TABLE);
+        // firewalld rejects with its last rule instead of the chain policy.
+        let drops_by_default = chain["policy"] == "drop" || chain["name"] == "filter_INPUT";
+        if let (true, Some(family), Some(table)) =
+            (chain["hook"] == "input" && drops_by_default, chain["family"].as_str(), chain["table"].as_str())
+        {
+            summary.other_firewall_tables.push(format!("{family} {table}"));
         }
     }
     summary.other_firewall_tables.dedup();
@@ -123,15 +119,21 @@ mod tests {
             chain("inet", "firewalld", "filter_INPUT", "input", "accept"),
             chain("inet", "tidegate", "input", "input", "accept"),
         ]});
-        let counters =
-            r#"{"nftables": [{"counter": {"family": "inet", "table": "tidegate", "packets": 7}}]}"#;
         let other_firewall_tables = vec!["ip filter".to_owned(), "inet firewalld".to_owned()];
         let expected = RulesetSummary {
             has_persistent_table: true,
             has_process_owned_table: false,
-            packets_dropped_by_own_tables: 7,
+            packets_dropped_by_own_tables: 0,
             other_firewall_tables,
         };
-        assert_eq!(parse_nft_ruleset(&format!("{chains}\n{counters}")), expected);
+        assert_eq!(parse_chains(&chains.to_string()), expected);
+    }
+
+    #[test]
+    fn refused_packets_come_from_the_named_counter() {
+        assert_eq!(
+            parse_refused_packets("table inet t {\n\tcounter refused {\n\t\tpackets 7 bytes 420\n"),
+            Some(7)
+        );
     }
 }

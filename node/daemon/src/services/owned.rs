@@ -47,10 +47,10 @@ async fn spawn_nft_and_load_rules(rules: &str) -> Result<ProcessOwnedNftTable, S
     else {
         return Err("cannot open pipes to `nft -i`".to_owned());
     };
-    // `nft -i` reads one line at a time and prints nothing on success, so list a counter of the table to get
+    // `nft -i` reads one line at a time and prints nothing on success, so list a chain of the table to get
     // a reply.
     let load_command = table::replace_process_owned_table_script(rules).replace('\n', "; ");
-    let query_command = format!("list counter inet {} refused", table::PROCESS_OWNED_TABLE);
+    let query_command = format!("list chain inet {} forward", table::PROCESS_OWNED_TABLE);
     // If `nft` exits before reading all input, it reports the reason on stderr.
     let _ = input.write_all(format!("{load_command}\n{query_command}\n").as_bytes()).await;
     let (mut stdout_lines, mut stderr_lines) =

@@ -235,7 +235,11 @@ impl Forwarder {
         let verdict = match message {
             None => None,
             Some(OnLinkControlMessage::AddressReply { address, mac }) => {
-                self.handle_address_claim(state, port, address, mac, false, now)
+                self.handle_address_claim(state, port, address, mac, false, now).or_else(|| {
+                    // Gateways answer the requests that accompany an announcement.
+                    let recipient = OnLinkControlMessage::reply_recipient(frame.data())?;
+                    self.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
+                })
             }
             Some(OnLinkControlMessage::AddressRequest { target, requester }) => {
                 let claim = requester.address.and_then(|address| {

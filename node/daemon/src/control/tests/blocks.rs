@@ -42,3 +42,17 @@ async fn bans_are_restored_once_and_leave_a_reserve() {
         assert_eq!(notes.concat().contains("fail2ban"), has_note, "{reason}");
     }
 }
+
+#[tokio::test]
+async fn restored_ban_outlasts_a_shorter_block() {
+    let fixture = ControlFixture::new("longer-ban", 1, 1_000, 0, &[]).await;
+    for (hours, is_added) in [(1, true), (1, false), (2, true)] {
+        let restored = BlockRequest { if_needed: true, same_reason: true, ..Default::default() };
+        let ban = BlockRequest {
+            prefix: "192.0.2.7/32".parse().unwrap(),
+            duration_s: Some(hours * 3_600),
+            ..restored
+        };
+        assert_eq!(fixture.client.query(request::Block, &ban).await.unwrap().changed, Some(is_added));
+    }
+}
