@@ -5,7 +5,7 @@
 #include "frames.h"
 #include <linux/udp.h>
 
-const volatile __u32 CLIENT_BASE = 0, SERVER = 0, SERVER_PORT = 0, FLOWS = 1;
+const volatile __u32 CLIENT_BASE = 0, SERVER = 0, SERVER_PORT = 0, FLOWS = 1, SETUP_PASSES = 0;
 
 // Must match src/bench/closed_loop/ring.rs.
 enum { IS_RUNNING, REQUESTS, COLLECTED, VARIABLES };
@@ -43,13 +43,13 @@ static __always_inline struct udp_frame *turn_around(struct xdp_md *ctx)
 	return frame;
 }
 
-// The first two passes establish the flows in order, which is therefore the order of their slots. Later requests pick
+// The first passes establish the flows in order, which is therefore the order of their slots. Later requests pick
 // flows at random, so that no prefetcher can follow.
 static __always_inline __u32 flow_of(__u64 request)
 {
 	__u64 mixed = request * 0x9e3779b97f4a7c15;
 
-	if (request < 2 * FLOWS)
+	if (request < SETUP_PASSES * FLOWS)
 		return request % FLOWS;
 	return ((mixed ^ mixed >> 32) * 0xd6e8feb86659fd93 >> 32) * FLOWS >> 32;
 }

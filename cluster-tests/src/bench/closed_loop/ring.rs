@@ -23,6 +23,8 @@ const REQUESTS: u32 = 1;
 const COLLECTED: u32 = 2;
 /// A veth queue has 256 slots, so the test bed cannot lose a frame.
 const CIRCULATING_FRAMES: u64 = 240;
+/// The exchanges after which a flow is on the fast path.
+const SETUP_PASSES: u32 = 4;
 const HEADERS_LEN: usize = 42;
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -102,7 +104,10 @@ impl Ring {
     }
 
     fn establish_flows(&mut self, flows: u64, stop: &StopFlag) -> Result<(), LabError> {
-        self.circulate(|ring| ring.wait_for(REQUESTS, 2 * flows, SETUP_TIMEOUT, stop), stop)?;
+        self.circulate(
+            |ring| ring.wait_for(REQUESTS, u64::from(SETUP_PASSES) * flows, SETUP_TIMEOUT, stop),
+            stop,
+        )?;
         match self.forwarder.sessions_in_use()? {
             sessions if sessions >= flows => Ok(()),
             sessions => Err(self.failure(&format!("has {sessions} sessions for {flows} flows"))),
@@ -167,6 +172,7 @@ fn attach_hosts(lab: &Lab, flows: BenchFlows) -> Result<Ebpf, LabError> {
         .override_global("SERVER", &u32::from(flows.server), true)
         .override_global("SERVER_PORT", &u32::from(flows.server_port), true)
         .override_global("FLOWS", &flows.count, true)
+        .override_global("SETUP_PASSES", &SETUP_PASSES, true)
         .load(BPF_OBJECT)
         .map_err(bpf_error)?;
     lab.client().run(|| attach_xdp(&mut programs, "client", "eth0"))??;

@@ -15,7 +15,7 @@ fn frames_visit_every_flow_and_loss_fails_a_round() {
     ring.measure(0, window, &stop).unwrap();
     let sessions = ring.lab().sessions(&["--protocol", "udp"]).unwrap();
     assert_eq!(sessions.len(), 300);
-    assert!(sessions.iter().all(|session| session["reply"]["packets"].as_u64() > Some(2)));
+    assert!(sessions.iter().all(|session| session["reply"]["packets"].as_u64() > Some(4)));
 
     ring.lab().json(&["block", "10.82.0.0"]).unwrap();
     let error = ring.measure(0, window, &stop).unwrap_err().to_string();
