@@ -55,7 +55,8 @@ pub(crate) struct LabProbe<'a> {
 impl LabProbe<'_> {
     pub(crate) fn start(lab: &TestLab) -> LabProbe<'_> {
         let server = lab.server_v4(7600).ip().to_string();
-        let arguments = ["client", &server, "--denied", "9", "--report", METRICS_LISTEN];
+        // The probe abandons a short connection that a failover interrupts, and its own kernel then resets it.
+        let arguments = ["client", &server, "--connect-rate=0", "--denied", "9", "--report", METRICS_LISTEN];
         let probe = LabProbe {
             lab,
             _server: ProbeProcess::start(&lab.server(), &["server", "--denied", "9"]).wait_until_listening(),
