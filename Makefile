@@ -182,7 +182,7 @@ fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect th
 
 # The benchmarks also need the programs that Tidegate is compared with.
 bench: PACKAGES += $(BENCH_PACKAGES)
-bench: build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=readme takes 20 minutes
+bench: build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=NAME selects one
 	$(SUDO) target/release/tidegate-lab bench $(addprefix --only ,$(ONLY))
 
 ##@ Building and maintenance
