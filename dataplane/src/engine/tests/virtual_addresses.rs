@@ -412,7 +412,7 @@ fn takeover_asks_the_gateways_on_each_port() {
     node.lab.engine.shard_state.set_routes(Arc::new(routes.build()));
     assert_eq!(node.collect_announcements(100), []);
     node.active_groups.activate(GROUP, 1);
-    let sent = node.collect_announcements(50);
+    let sent = node.collect_announcements(250);
     let mac = port_mac(OUT);
     let solicitation = neighbour_message(135, 0, "fe80::99", &mac_option(1, mac));
     for request in [
@@ -424,11 +424,11 @@ fn takeover_asks_the_gateways_on_each_port() {
             &solicitation,
         ),
     ] {
-        assert!(sent.contains(&(0, OUT, request)));
+        assert!(sent.contains(&(200, OUT, request)), "requests must follow the announcements");
     }
     let arp_count =
         |on| sent.iter().filter(|(_, port, frame)| *port == on && frame[12..14] == [8, 6]).count();
-    assert_eq!([OUT, IN].map(arp_count), [2 + 8, 2]);
+    assert_eq!([OUT, IN].map(arp_count), [4 + 8, 4]);
     for reply in [
         arp(mac, 2, (HOST_MAC, "10.1.0.200"), (mac, "10.1.0.254")),
         icmpv6(

@@ -11,8 +11,16 @@ use crate::route::PortId;
 use crate::time::Now;
 use std::sync::Arc;
 
-/// Times of the announcement rounds, in ms after the takeover. The repeats guard against packet loss.
-const ANNOUNCE_ROUND_OFFSETS_MS: [u64; 4] = [0, 100, 1_000, 3_000];
+/// The rounds, with their times in ms after the takeover. The repeats guard against packet loss. The requests have their
+/// own rounds, so that they displace no announcement where a switch or router limits the rate of ARP.
+const ROUNDS: [(u64, Round); 6] = [
+    (0, Round::Announce),
+    (100, Round::Announce),
+    (200, Round::AskGateways),
+    (1_000, Round::Announce),
+    (2_000, Round::AskGateways),
+    (3_000, Round::Announce),
+];
 /// Interval at which the announcement rounds restart, if this node is certain that it is the only active
 /// node. This updates routers and switches that missed the announcements, or that cache entries for hours.
 const REANNOUNCE_INTERVAL_MS: u64 = 60_000;
@@ -24,6 +32,13 @@ const ROUTER_ADVERT_INTERVAL_MS: u64 = 200_000;
 /// Outbox slots reserved for replies, because hosts send the most queries while addresses move.
 const OUTBOX_SLOTS_RESERVED_FOR_REPLIES: usize = 32;
 
+#[derive(Clone, Copy)]
+enum Round {
+    Announce,
+    /// An ordinary request also updates a router that ignores announcements.
+    AskGateways,
+}
+
 /// The announcement progress of a redundancy group during one period in which this node is active.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct AnnouncementProgress {
@@ -31,7 +46,7 @@ pub(super) struct AnnouncementProgress {
     /// Identifies the active period. 0 means that none has begun.
     activation_number: u32,
     started_at: Now,
-    /// Index of the next round in [`ANNOUNCE_ROUND_OFFSETS_MS`]. `next_address_index` is the index of the address at
+    /// Index of the next round in [`ROUNDS`]. `next_address_index` is the index of the address at
     /// which that round resumes.
     next_round: usize,
     next_address_index: usize,
@@ -178,14 +193,14 @@ impl Forwarder {
         if has_link_changed {
             progress.next_router_advert_at = now;
         }
-        if ANNOUNCE_ROUND_OFFSETS_MS
-            .get(progress.next_round)
-            .is_some_and(|due_ms| now.ms_since(progress.started_at) >= *due_ms)
+        if let Some(&(due_ms, round)) = ROUNDS.get(progress.next_round)
+            && now.ms_since(progress.started_at) >= due_ms
         {
             for (index, entry) in configured.addresses.iter().enumerate().skip(progress.next_address_index) {
                 let is_skipped: bool =
                     progress.is_periodic && self.virtual_addresses.is_shared(entry.group, entry.port);
-                if entry.group == progress.group && !is_skipped && !self.announce_address(state, entry) {
+                if entry.group == progress.group && !is_skipped && !self.announce_address(state, entry, round)
+                {
                     progress.next_address_index = index;
                     return;
                 }
@@ -270,15 +285,17 @@ impl Forwarder {
         }
     }
 
-    /// Queues an announcement, and an ordinary request to each gateway, because some routers ignore announcements.
-    /// Returns false if the outbox is too full and the caller must retry.
-    fn announce_address(&mut self, state: &mut ShardState, entry: &VirtualAddress) -> bool {
+    /// Queues one round's packets for an address. Returns false if the outbox is too full and the caller must retry.
+    fn announce_address(&mut self, state: &mut ShardState, entry: &VirtualAddress, round: Round) -> bool {
         let routes = Arc::clone(&state.routes);
         let gateways = routes.gateways_on(entry.port, entry.address.is_v4());
         if self.outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 + gateways.len() {
             return false;
         }
-        self.queue_announcement(state, entry, None);
+        if let Round::Announce = round {
+            self.queue_announcement(state, entry, None);
+            return true;
+        }
         for &gateway in gateways {
             if !self.is_virtual_address_on(entry.port, gateway) {
                 let is_sent = self.outbox.push(entry.port, |out| {
