@@ -259,7 +259,7 @@ async fn run_accept_node_differences(
     let rows: Vec<_> = accepted.chain(unaccepted).collect();
     match rows.is_empty() {
         true => print(&format!(
-            "node {} has the same zones, MTUs and routes as the other nodes, and lacks no virtual service\n",
+            "node {} has no differences to accept in zones, MTUs, routes or virtual services\n",
             reply.node
         ))?,
         false => print_table(&["DIFFERENCE", "DETAILS"], rows)?,

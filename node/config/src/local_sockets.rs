@@ -2,6 +2,8 @@
 //! program listens on a forwarded port of an interface address, the program receives the traffic and the
 //! destination NAT rule has no effect.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_rules::addr::proto;
@@ -23,20 +25,34 @@ pub struct ProcNetSocket {
 
 /// Returns this host's TCP sockets if `protocol` is TCP, and its UDP sockets otherwise.
 pub fn list_sockets(protocol: u8) -> Vec<ProcNetSocket> {
+    sockets_by_family(protocol).flatten().collect()
+}
+
+/// Returns the listening sockets. The kernel lists TCP listeners first, so open connections need not be read.
+pub fn list_listeners(protocol: u8) -> Vec<ProcNetSocket> {
+    let may_precede_listener = |it: &ProcNetSocket| protocol != proto::TCP || !it.is_connected();
+    sockets_by_family(protocol)
+        .flat_map(|sockets| sockets.take_while(may_precede_listener))
+        .filter(ProcNetSocket::is_listening)
+        .collect()
+}
+
+fn sockets_by_family(protocol: u8) -> impl Iterator<Item = impl Iterator<Item = ProcNetSocket>> {
     let files = match protocol {
         proto::TCP => ["/proc/net/tcp", "/proc/net/tcp6"],
         _ => ["/proc/net/udp", "/proc/net/udp6"],
     };
-    let read = |file| std::fs::read_to_string(file).unwrap_or_default();
-    files
-        .into_iter()
-        .flat_map(|file| read(file).lines().filter_map(ProcNetSocket::from_proc_net_line).collect::<Vec<_>>())
-        .collect()
+    files.into_iter().flat_map(File::open).map(|file| {
+        BufReader::new(file)
+            .lines()
+            .map_while(Result::ok)
+            .filter_map(|line| ProcNetSocket::from_proc_net_line(&line))
+    })
 }
 
 /// Returns the ports of all unconnected UDP sockets that are not bound to a loopback address.
 pub fn listening_udp_ports() -> impl Iterator<Item = u16> {
-    list_sockets(proto::UDP).into_iter().filter(ProcNetSocket::is_listening).map(|socket| socket.local.port())
+    list_listeners(proto::UDP).into_iter().map(|socket| socket.local.port())
 }
 
 /// Returns a warning for each destination NAT rule that forwards a port of an interface address while a local
@@ -50,7 +66,7 @@ pub fn port_forward_conflict_warnings(name: &str, file: &PolicyFile) -> Vec<Diag
         return Vec::new();
     }
     let wildcard_listeners = |protocol| {
-        list_sockets(protocol)
+        list_listeners(protocol)
             .into_iter()
             .filter(ProcNetSocket::is_listening_on_wildcard)
             .map(move |it| (protocol, it))
@@ -180,6 +196,17 @@ mod tests {
             listening.is_listening() && !listening.is_listening_on_wildcard(),
             "who follows the advice is not warned again"
         );
+    }
+
+    #[test]
+    fn connections_hide_no_listener() {
+        let listen = || std::net::TcpListener::bind("0.0.0.0:0").unwrap();
+        let first = listen();
+        let _client =
+            std::net::TcpStream::connect(("127.0.0.1", first.local_addr().unwrap().port())).unwrap();
+        for listener in &[first, listen()] {
+            assert!(list_listeners(proto::TCP).iter().any(|it| it.local == listener.local_addr().unwrap()));
+        }
     }
 
     /// Fails if the operator is not warned that a local program intercepts a forwarded port.

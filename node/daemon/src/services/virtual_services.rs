@@ -5,7 +5,7 @@ use crate::core::NodeCore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use tidegate_api::ReadinessIssue;
-use tidegate_config::local_sockets::list_sockets;
+use tidegate_config::local_sockets::list_listeners;
 use tidegate_dataplane::addr::proto;
 use tidegate_netlink::conntrack::forget_udp_flows;
 use tidegate_rules::{PolicyFile, ServiceEndpoint};
@@ -81,9 +81,7 @@ fn find_unanswered<'a>(core: &NodeCore, file: &'a PolicyFile) -> Vec<Unanswered<
         return Vec::new();
     }
     let translations: Translations = translations(core, file);
-    let [tcp, udp] = [proto::TCP, proto::UDP].map(|protocol| {
-        list_sockets(protocol).into_iter().filter(|it| it.is_listening()).collect::<Vec<_>>()
-    });
+    let [tcp, udp] = [proto::TCP, proto::UDP].map(list_listeners);
     let (mut answered, mut unanswered) = (BTreeSet::new(), BTreeMap::new());
     for (endpoint, service) in file.virtual_services.iter() {
         let (key, local) =
