@@ -27,7 +27,8 @@ impl PathSelector<'_> {
             && scope <= flow.scope()
             && self.is_source_valid_on_hop(&flow.key, source, best);
         let can_move: bool = self.fits(flow, best) || may_follow && permission == Permission::SameTranslation;
-        let has_lost_private_line: bool = flow.had_specific_route && is_private(flow.key.dst);
+        let has_lost_private_line: bool =
+            flow.had_specific_route && hops.is_default && is_private(flow.key.dst);
         let can_restart: bool = permission != Permission::Denied
             && (source.is_some()
                 || may_follow && flow.scope() == RouteScope::Default && !has_lost_private_line);
@@ -116,7 +117,7 @@ impl PathSelector<'_> {
     }
 
     /// Row 2 for the replies of an untranslated server: returns the client's uplink, if it is up but not in the best
-    /// route. A node that has not seen the client assumes the preferred uplink of the session's zone.
+    /// default route. A node that has not seen the client assumes the preferred uplink of the session's zone.
     #[inline]
     pub(super) fn uplink_for_replies<'h>(
         &self,
@@ -140,6 +141,7 @@ impl PathSelector<'_> {
         let has_started_here: bool =
             flow.path.moves == 0 && flow.scope() == RouteScope::Default && !self.fits(flow, best);
         (!hops.best.contains(own)
+            && self.routes.is_main_default(&flow.key, hops)
             && (self.priority(own) <= self.priority(best)
                 || has_started_here && self.keeps_session(flow, own, best)))
         .then_some(own)

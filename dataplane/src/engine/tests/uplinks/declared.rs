@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::tests::replica::ReplicationRecord;
+use crate::route::{BackupHop, RouteDetails, RoutingAction, RoutingRule, TableId};
 use crate::session::EndReason;
 
 /// Prefers the first of two healthy uplinks.
@@ -83,6 +84,54 @@ fn undeclared_default_route_is_not_bypassed() {
         network::declare_uplinks(builder, &[ProviderA], true);
     });
     assert_eq!(site.request(&flow), Err(DropReason::UplinkLost));
+}
+
+/// Fails if the primary line counts as lossy because the operator's own route has it only as a fallback.
+#[test]
+fn replies_obey_rules_and_specific_routes() {
+    for (table, prefix) in [(TableId(1), "0.0.0.0/0"), (TableId::MAIN, "203.0.113.0/24")] {
+        let (mut site, prefix) = (Site::pair(OneZone, &uplink_tables("all")), prefix.parse().unwrap());
+        for node in [1, 2] {
+            site.install_snapshot(node, |builder| {
+                network::add_default_routes(builder, &[ProviderA], &[ProviderB]);
+                network::declare_uplinks(builder, &[ProviderA, ProviderB], true);
+                builder.route_in_table(table, prefix, Route::Via(vec![ProviderB.next_hop(V4)]));
+                let backups = [BackupHop { hop: ProviderA.next_hop(V4), preferred_source: None }].into();
+                builder.add_route_details(table, prefix, RouteDetails { backups, ..RouteDetails::default() });
+                builder.set_routing_rules([(TableId::MAIN, Some(0)), (table, None)].map(
+                    |(table, suppress_prefix_len)| {
+                        RoutingRule::match_all(
+                            "0.0.0.0/0".parse().unwrap(),
+                            RoutingAction::Lookup { table, suppress_prefix_len },
+                        )
+                    },
+                ));
+            });
+        }
+        let flow = site.open(ProviderB, inbound(V4, proto::TCP, HOST, 4000));
+        site.switch_over_to(2);
+        assert_eq!(site.reply(&flow), Ok((ProviderB, flow.sent.reversed())));
+    }
+}
+
+#[test]
+fn private_flow_restarts_on_its_floating_route() {
+    let nat = "[[source_nat]]\nname = 'a'\nto = 'outside'\naddress = 'group'\n";
+    let mut site = Site::standalone(TwoZones, &(uplink_tables("all") + nat));
+    let route_via = |site: &mut Site, line: Neighbour| {
+        site.install_snapshot(1, |builder| {
+            network::add_default_routes(builder, &[ProviderA], &[line]);
+            network::declare_uplinks(builder, &[ProviderA, line], true);
+            builder.add_route("10.30.0.0/16".parse().unwrap(), Route::Via(vec![line.next_hop(V4)]));
+        });
+    };
+    route_via(&mut site, ProviderB);
+    let flow = site.open(Lan, Tuple { dst: ip("10.30.0.5"), ..outbound(V4, proto::UDP, 4000) });
+    site.down_port = Some(WAN2);
+    route_via(&mut site, ProviderA);
+    assert!(site.request(&flow).is_err());
+    site.wait_ms(AFTER_GRACE_MS);
+    assert_eq!(site.request(&flow).map(|(line, sent)| (line, sent.src)), Ok((ProviderA, ip(PUBLIC_A[V4]))));
 }
 
 #[test]
