@@ -22,4 +22,7 @@ pub struct ServiceRole {
     /// True if the service provides an uplink that answers no probes.
     #[serde(default)]
     pub uplink_is_silent: bool,
+    /// True if any uplink of this node is up.
+    #[serde(default)]
+    pub any_uplink_is_up: bool,
 }

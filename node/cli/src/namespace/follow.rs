@@ -3,7 +3,7 @@
 
 use super::check::{self, ProcessGroup};
 use super::netns::{Namespace, PARENT_GROUP, WAN_LINK};
-use super::restart::{PATIENCE, RestartBackoff};
+use super::restart::{PATIENCE, RestartBackoff, connect_timeout};
 use super::uplink;
 use crate::signals::ShutdownSignals;
 use rustix::process::Signal;
@@ -24,10 +24,6 @@ const SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time in which the program can say goodbye to its peers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// An uplink's service has failed if it has no default route for this long.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same after a restart for a silent line, which has discarded the lease. The other node would probably get none either.
-const CONNECT_TIMEOUT_AFTER_SILENCE: Duration = Duration::from_secs(600);
 
 /// The state in which a run ends, with its reason.
 type Outcome = (ServiceState, String);
@@ -39,6 +35,7 @@ struct Follower<'a> {
     directory: &'a Path,
     is_uplink: bool,
     is_uplink_silent: Cell<bool>,
+    is_any_uplink_up: Cell<bool>,
     report: RefCell<ServiceReport>,
 }
 
@@ -60,6 +57,7 @@ pub(super) async fn run(
         config,
         directory,
         is_uplink_silent: Cell::new(false),
+        is_any_uplink_up: Cell::new(false),
         report: report.into(),
     };
     let (mut signals, mut child) = (ShutdownSignals::new()?, None);
@@ -90,7 +88,10 @@ impl Follower<'_> {
         let report = self.report.borrow().clone();
         match timeout(DAEMON_TIMEOUT, self.client.query(request::ReportService, &report)).await {
             Ok(answer) => answer
-                .inspect(|role| self.is_uplink_silent.set(role.uplink_is_silent))
+                .inspect(|role| {
+                    self.is_uplink_silent.set(role.uplink_is_silent);
+                    self.is_any_uplink_up.set(role.any_uplink_is_up);
+                })
                 .map(|role| role.active)
                 .map_err(|failure| failure.message),
             Err(_) => Err("the daemon does not answer".to_owned()),
@@ -141,7 +142,7 @@ impl Follower<'_> {
 
     async fn keep_running(&self, child: &mut Option<ProcessGroup>) -> Outcome {
         let (program, mut backoff) = (&self.config.command[0], RestartBackoff::new(Instant::now()));
-        let mut connect_timeout: Duration = CONNECT_TIMEOUT;
+        let mut is_restart: bool = false;
         loop {
             let started: &mut ProcessGroup = match self.start().await {
                 Ok(started) => child.insert(started),
@@ -149,7 +150,7 @@ impl Follower<'_> {
             };
             let monitor = async {
                 if self.is_uplink {
-                    self.monitor_uplink(&mut backoff, connect_timeout).await
+                    self.monitor_uplink(&mut backoff, is_restart).await
                 } else {
                     Ok(self.monitor_check(&mut backoff).await)
                 }
@@ -166,7 +167,7 @@ impl Follower<'_> {
             };
             drop(writeln!(std::io::stderr(), "restarting {program}, because {reason}"));
             self.stop(child).await;
-            connect_timeout = CONNECT_TIMEOUT_AFTER_SILENCE;
+            is_restart = true;
         }
     }
 
@@ -226,14 +227,14 @@ impl Follower<'_> {
     async fn monitor_uplink(
         &self,
         backoff: &mut RestartBackoff,
-        connect_timeout: Duration,
+        mut was_line_silent: bool,
     ) -> Result<String, Outcome> {
-        let (mut deadline, mut known_addresses) = (Instant::now() + connect_timeout, Vec::new());
+        let (mut connected_at, mut known_addresses) = (Instant::now(), Vec::new());
         loop {
             let has_route: bool =
                 self.namespace.ip("route show default type unicast").await.is_ok_and(|it| !it.is_empty());
             if has_route {
-                deadline = Instant::now() + CONNECT_TIMEOUT;
+                (connected_at, was_line_silent) = (Instant::now(), false);
                 self.set_state(ServiceState::Running, String::new());
                 let addresses = uplink::public_addresses(self.namespace).await;
                 if known_addresses.iter().any(|it| !addresses.contains(it))
@@ -245,7 +246,8 @@ impl Follower<'_> {
                     ));
                 }
                 known_addresses = addresses;
-            } else if Instant::now() >= deadline {
+            } else if connected_at.elapsed() >= connect_timeout(was_line_silent, self.is_any_uplink_up.get())
+            {
                 return Err((ServiceState::Failed, tidegate_api::NO_ROUTE_FROM_PROVIDER.to_owned()));
             }
             // Without a route, the client is still trying by itself.

@@ -9,6 +9,18 @@ const DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The delay returns to `PATIENCE` after the service has worked for this long without a break.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
 
+/// Returns how long an uplink's service may lack a default route before it has failed, which moves the group.
+///
+/// If the line was silent, the other node would probably get no route either. A site without another uplink still tries
+/// that node soon, because the fault may be this node's alone.
+pub(super) fn connect_timeout(was_line_silent: bool, is_site_online: bool) -> Duration {
+    Duration::from_secs(match (was_line_silent, is_site_online) {
+        (false, _) => 30,
+        (true, false) => 60,
+        (true, true) => 600,
+    })
+}
+
 pub(super) struct RestartBackoff {
     delay: Duration,
     waiting_since: Instant,
@@ -46,6 +58,11 @@ mod tests {
         let start = Instant::now();
         let mut backoff = RestartBackoff::new(start);
         (0..10_000).filter(|s| backoff.record(works(*s), start + Duration::from_secs(*s))).collect()
+    }
+
+    #[test]
+    fn only_a_site_with_another_uplink_waits_long() {
+        assert_eq!([false, true].map(|is_online| connect_timeout(true, is_online).as_secs()), [60, 600]);
     }
 
     #[test]

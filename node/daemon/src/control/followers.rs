@@ -19,6 +19,7 @@ pub(super) async fn report_service(node: Arc<Node>, report: ServiceReport) -> Ap
     Ok(ServiceRole {
         active: node.redundancy.activation_number(group.id) != 0,
         uplink_is_silent: is_uplink_silent(&node, name),
+        any_uplink_is_up: node.core.uplinks.load().iter().any(|it| it.state == UplinkState::Up),
     })
 }
 
