@@ -49,13 +49,13 @@ pub(crate) async fn maintain_ready_file(
         let conditions: Vec<Condition> = health::collect(&node, None).conditions;
         let reason: Option<String> = route_withdrawal_reason(&conditions)
             .or_else(|| is_suspended.then(|| "the node stalled, and is confirming its policy".to_owned()));
-        // The debounce must not bring withdrawn routes back, unless only this node can forward.
-        if is_suspended || is_withdrawn && reason.is_some() && !conditions.contains(&Condition::Alone) {
-            signal.is_ready = false;
-        }
+        // The debounce must not bring withdrawn routes back, unless only this node can forward. The file stays as it is,
+        // because a reader that was paused too has withdrawn nothing.
+        let must_not_refresh: bool =
+            is_suspended || is_withdrawn && reason.is_some() && !conditions.contains(&Condition::Alone);
         signal.record_readiness(reason, Instant::now());
         let desired = signal.is_ready.then_some(uptime_s);
-        if written != Some(desired) {
+        if written != Some(desired) && !(signal.is_ready && must_not_refresh) {
             written = update_ready_file(&node, &config.file, desired).await.then_some(desired);
         }
         if tokio::time::timeout(READINESS_CHECK_INTERVAL, stopping.wait_for(|is_stopping| *is_stopping))
