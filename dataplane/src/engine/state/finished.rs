@@ -22,10 +22,10 @@ impl LimitCheck<'_> {
     }
 
     /// Returns true for a closed or reset connection that this node owns and may displace. A refused handshake is not
-    /// a connection.
+    /// a connection, and one in `TimeWait` may still have to retransmit data.
     #[inline]
     pub(super) fn is_dead_connection(&self, slot: SlotId, hot: &HotLine) -> bool {
-        State::from_u8(hot.connection_state).is_closing()
+        matches!(State::from_u8(hot.connection_state), State::Closed | State::Reset)
             && Shortage::Slots.looks_finished(hot, self.clock)
             && self.sessions.cold_lines(slot).counted_in & count_flag::HANDSHAKE == 0
             && self.ownership().is_local_owner(slot)

@@ -12,13 +12,17 @@ fn connect_and_reset(lab: &mut EngineLab, port: u16) {
 fn j20_owners_free_only_dead_connections() {
     for (is_critical, freed_per_node) in [(false, 2), (true, 0)] {
         let policy = POLICY.replace("\"permit\"", &format!("\"permit\"\ncritical = {is_critical}"));
-        let mut c = EngineCluster::with_policy(3, &policy);
+        let mut c = EngineCluster::with_policy(3, &(policy + "[tcp]\ntime_wait = \"ageout\""));
         for (lab, port) in c.nodes.iter_mut().zip([100, 200, 300]) {
             connect_and_reset(lab, port);
-            lab.connect(port + 1, 80);
-            lab.verdict(OUT, tcp(true, port + 1, 80, FIN | ACK, 1001, 5001, 0));
-            lab.verdict(IN, tcp(false, port + 1, 80, FIN | ACK, 5001, 1002, 0));
-            // These stay: an idle connection, one that has ignored its RST, two handshakes and a query.
+            for port in [port + 1, port + 6] {
+                lab.connect(port, 80);
+                lab.verdict(OUT, tcp(true, port, 80, FIN | ACK, 1001, 5001, 0));
+                lab.verdict(IN, tcp(false, port, 80, FIN | ACK, 5001, 1002, 0));
+            }
+            lab.verdict(OUT, tcp(true, port + 1, 80, ACK, 1002, 5002, 0));
+            // The connection with an unacknowledged FIN stays. So do an idle one, one that has ignored its RST, two
+            // handshakes and a query.
             lab.connect(port + 2, 80);
             connect_and_reset(lab, port + 3);
             lab.verdict(OUT, tcp(true, port + 3, 80, ACK, 1001, 5001, 5));
@@ -28,12 +32,12 @@ fn j20_owners_free_only_dead_connections() {
             lab.verdict(OUT, udp(true, port, 53, 1));
         }
         c.wait_ms(5_000);
-        assert_eq!(c.session_counts(), [21; 3]);
+        assert_eq!(c.session_counts(), [24; 3]);
         for node in 1..=3 {
             let pressure = TablePressure { has_reached_low_watermark: true, ..TablePressure::default() };
             c.node(node).engine.shard_state.set_table_pressure(pressure);
             c.wait_ms(1_100);
-            assert_eq!(c.session_counts(), [21 - freed_per_node * usize::from(node); 3]);
+            assert_eq!(c.session_counts(), [24 - freed_per_node * usize::from(node); 3]);
         }
     }
 }
