@@ -79,6 +79,6 @@ fn keep_dns_displaceable(udp_s: u32, entries: &mut Vec<DraftPortTtl>, report: &m
     entries.push(DraftPortTtl::new(id, proto::UDP, (DNS_PORT, DNS_PORT), timeout));
     report.remarks.push(format!(
         "UDP port {DNS_PORT} has an idle timeout of {dns_s} s instead of {udp_s} s, so that new flows can \
-         displace finished DNS queries"
+         displace finished DNS queries. Do the same for other ports with many single queries, such as SNMP"
     ));
 }

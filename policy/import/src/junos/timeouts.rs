@@ -16,7 +16,7 @@ const OTHER_PROTOCOLS_TIMEOUT_S: u32 = 1800;
 pub(super) fn write_timeouts(tree: &ConfigTree<'_>, root: StatementId, draft: &mut DraftPolicy) {
     let other_s = Some(OTHER_PROTOCOLS_TIMEOUT_S);
     draft.timeouts = Some(DraftProtocolTimeouts { udp_s: None, sctp_s: other_s, other_s });
-    // If applications share a port range, the last one wins.
+    // If applications share a port range, the longest timeout wins.
     let mut timeouts: BTreeMap<(u8, (u16, u16)), DraftTimeout> = BTreeMap::new();
     for id in tree.active_children_at(root, &["applications", "application"]) {
         let predefined = PREDEFINED_APPLICATIONS.iter().find(|(name, _)| *name == tree.word(id));
@@ -29,7 +29,8 @@ pub(super) fn write_timeouts(tree: &ConfigTree<'_>, root: StatementId, draft: &m
             if let Ok(protocol @ (proto::TCP | proto::UDP)) = protocol.parse()
                 && let Some(ports) = terms::parse_port_range(ports)
             {
-                timeouts.insert((protocol, ports), timeout);
+                let longest: &mut DraftTimeout = timeouts.entry((protocol, ports)).or_insert(timeout);
+                longest.0 = longest.0.max(timeout.0);
             }
         }
     }
@@ -44,6 +45,12 @@ pub(super) fn write_tcp_rst(writer: &mut RuleWriter<'_, '_, '_>, root: Statement
     let tree = writer.tree;
     for zone in tree.active_children_at(root, &["security", "zones", "security-zone"]) {
         let Some(statement) = tree.find_active_path(zone, &["tcp-rst"]) else { continue };
+        if writer.draft_policy.tcp.as_ref().is_some_and(|tcp| tcp.syn_check == Some(false)) {
+            let message =
+                "`tcp-rst` is left out, because `no-syn-check` lets a connection outlive its session";
+            writer.report.notes_with_line_numbers.push((tree.line(statement), message.to_owned()));
+            continue;
+        }
         let name: String = writer.get_or_create_zone(tree.word(zone));
         for rule in &mut writer.draft_policy.rule {
             rule.tcp_rst |= rule.action == "permit" && (rule.from_zone == name || rule.from_zone == "any");

@@ -45,10 +45,13 @@ fn junos_timeouts_apply_to_any_application() {
         + "set applications application junos-ssh inactivity-timeout 86400\n\
            set applications application junos-telnet term t1 inactivity-timeout 7200\n\
            set applications application junos-stun inactivity-timeout 900\n\
+           set applications application junos-ldap inactivity-timeout 7200\n\
+           set applications application junos-h323 inactivity-timeout 60\n\
            set applications application junos-udp-any inactivity-timeout 10\n";
     let imported = import_junos(&text);
     assert_timeouts(&imported, &[(50, 0, 1800), (132, 9, 1800), (TCP, 443, 1800), (UDP, 53, 60)]);
     assert_timeouts(&imported, &[(TCP, 22, 86_400), (TCP, 23, 7200), (UDP, 3479, 900), (UDP, 22, 60)]);
+    assert_timeouts(&imported, &[(TCP, 389, 7200), (TCP, 1720, 60)]);
 }
 
 #[test]
@@ -63,6 +66,13 @@ fn junos_tcp_rst_follows_source_zone() {
         assert_eq!(tcp_rst_by_rule(&imported), expected);
         assert!(imported.not_imported.is_empty(), "{:?}", imported.not_imported);
     }
+}
+
+#[test]
+fn junos_no_syn_check_gets_no_resets() {
+    let text = junos_policies(&[["out", "any", "any", "any", "permit"]])
+        + "set security zones security-zone a tcp-rst\nset security flow tcp-session no-syn-check\n";
+    assert_eq!(tcp_rst_by_rule(&import_junos(&text)), [false]);
 }
 
 #[test]
