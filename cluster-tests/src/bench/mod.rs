@@ -95,6 +95,8 @@ pub struct BenchScale {
     pub connections: u64,
     /// True if results are checked against their pass thresholds. A quick run is only a smoke test.
     pub is_full_run: bool,
+    /// True if slow cases that the README does not show may be skipped.
+    pub is_readme_only: bool,
 }
 
 impl BenchScale {
@@ -107,6 +109,7 @@ impl BenchScale {
                 round_trips: 20_000,
                 connections: 20_000,
                 is_full_run: true,
+                is_readme_only: false,
             },
             true => BenchScale {
                 rounds: 1,
@@ -114,6 +117,7 @@ impl BenchScale {
                 round_trips: 2_000,
                 connections: 2_000,
                 is_full_run: false,
+                is_readme_only: false,
             },
         }
     }
@@ -143,7 +147,7 @@ impl BenchScale {
 pub fn run(quick: bool, only: &[String], stop: &StopFlag) -> Result<(), LabError> {
     require_release_builds()?;
     require_root()?;
-    let scale = BenchScale::new(quick);
+    let scale = BenchScale { is_readme_only: only == [readme_table::SELECTION], ..BenchScale::new(quick) };
     let mut log = |text: &str| eprintln!("bench: {text}");
     // A quick run must not overwrite the full report.
     let path = Path::new(REPORT_PATH).with_file_name(if quick { "quick.json" } else { "report.json" });

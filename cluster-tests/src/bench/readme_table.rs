@@ -25,6 +25,10 @@ pub(super) fn is_part_of(selection: &str, name: &str) -> bool {
     selection == SELECTION && README_ROWS.iter().any(|[benchmark, ..]| *benchmark == name)
 }
 
+pub(super) fn has_row(name: &str, case: &str) -> bool {
+    README_ROWS.iter().any(|row| row[..2] == [name, case])
+}
+
 /// Returns the table as Markdown, or an empty string if the report has none of its rows. Rows that were not
 /// measured are omitted. A row measured on a different kernel from the first row names its kernel.
 pub fn render(report: &BenchReport) -> String {

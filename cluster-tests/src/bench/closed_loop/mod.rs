@@ -12,7 +12,7 @@ pub use ring::{Ring, RingLoad};
 
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{FORWARDER_CPU, ForwarderKind, GENERATOR_CPU};
-use super::{BenchResult, BenchScale, measure_rotating};
+use super::{BenchResult, BenchScale, measure_rotating, readme_table};
 use crate::LabError;
 use crate::sys::StopFlag;
 use ForwarderKind::{BareRedirect, Conntrack, TcMode, Tidegate};
@@ -36,6 +36,9 @@ type Rates = [Vec<[f64; KINDS.len()]>; PLACEMENTS.len()];
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let mut rows = Vec::new();
     for (case, load, target) in CASES {
+        if scale.is_readme_only && !readme_table::has_row(NAME, case) {
+            continue;
+        }
         progress(&format!("{NAME} {case}: setting up the flows"));
         let rates = measure(load, scale, stop, &mut |text| progress(&format!("{NAME} {case}: {text}")))?;
         rows.push(lower_row(case, &rates, [0, 1], target.and_then(|ratio| scale.threshold(ratio))));
