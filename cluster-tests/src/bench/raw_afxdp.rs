@@ -3,6 +3,8 @@
 //!
 //! It runs as a separate process (`tidegate-lab raw-forward`) in the node's namespace until it is killed. The
 //! crate is only sound while its memory area is alive, and here the area lives as long as the process.
+//!
+//! It sends 32 frames per system call, whereas Tidegate submits its entire ring.
 
 use std::sync::Arc;
 

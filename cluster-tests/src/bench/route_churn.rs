@@ -1,4 +1,6 @@
 //! `forward_route_churn`: `forward_established` with a full routing table in which unrelated routes keep changing.
+//!
+//! A related change costs more: each flow's next packet goes through the engine, which takes seconds with a million flows.
 
 use std::io::{BufWriter, Write};
 use std::net::Ipv4Addr;

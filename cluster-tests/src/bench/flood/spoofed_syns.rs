@@ -3,6 +3,8 @@
 //!
 //! Tidegate has a `syn_flood` limit, and the baseline is nftables `synproxy`. Both answer every forged SYN,
 //! and the client's sink drops those replies.
+//!
+//! If the trial at full speed succeeds, the result is only a lower bound, and the report says so.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

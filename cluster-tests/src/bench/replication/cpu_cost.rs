@@ -8,6 +8,8 @@
 //!
 //! A node on a saturated CPU postpones work until after the measurement, so the benchmark reports that
 //! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
+//!
+//! Each node has one worker, and all traffic passes through one node. Asymmetric traffic would need a batch every millisecond.
 
 use std::time::Duration;
 

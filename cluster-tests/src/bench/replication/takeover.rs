@@ -4,6 +4,8 @@
 //! For Tidegate, a node is killed and timing starts at the timestamp with which the survivor logs the death.
 //! For the baseline, timing starts with `conntrackd -c`, which keepalived runs once it has declared the other
 //! node dead. Neither result includes the failure detection time.
+//!
+//! The time still grows slightly with the table, because the replies incur cache misses.
 
 use std::time::{Duration, Instant, SystemTime};
 
