@@ -59,13 +59,9 @@ fn ecmp_routes_lead_only_to_working_paths() {
     nodes[1].freeze().unwrap();
     sleep(Duration::from_secs(3));
     let content = || std::fs::read_to_string(ready_file(nodes[1])).ok();
-    let (expired, thawed_at) = (content(), std::time::Instant::now());
+    let expired = content();
     nodes[1].thaw().unwrap();
-    wait_until("node2 announces its routes again", || {
-        let content = content();
-        assert!(content.is_some() || thawed_at.elapsed().as_secs() >= 1, "the removal was not debounced");
-        content.is_some() && content != expired
-    });
+    wait_until("node2 announces its routes again", || content().is_some_and(|it| Some(it) != expired));
     assert_eq!(exit_code(nodes[1], "status --require ready"), 0, "node2 announced its routes too early");
     wait_in_sync(&lab);
 

@@ -49,13 +49,13 @@ pub(crate) async fn maintain_ready_file(
         let conditions: Vec<Condition> = health::collect(&node, None).conditions;
         let reason: Option<String> = route_withdrawal_reason(&conditions)
             .or_else(|| is_suspended.then(|| "the node stalled, and is confirming its policy".to_owned()));
-        // The debounce must not bring withdrawn routes back, unless only this node can forward. The file stays as it is,
-        // because a reader that was paused too has withdrawn nothing.
+        // The debounce must not bring withdrawn routes back, unless only this node can forward.
         let must_not_refresh: bool =
             is_suspended || is_withdrawn && reason.is_some() && !conditions.contains(&Condition::Alone);
         signal.record_readiness(reason, Instant::now());
-        let desired = signal.is_ready.then_some(uptime_s);
-        if written != Some(desired) && !(signal.is_ready && must_not_refresh) {
+        if let Some(desired) = signal.desired_file(uptime_s, must_not_refresh)
+            && written != Some(desired)
+        {
             written = update_ready_file(&node, &config.file, desired).await.then_some(desired);
         }
         if tokio::time::timeout(READINESS_CHECK_INTERVAL, stopping.wait_for(|is_stopping| *is_stopping))
@@ -91,6 +91,12 @@ struct DebouncedReadiness {
 }
 
 impl DebouncedReadiness {
+    /// Returns the argument for [`update_ready_file`], or `None` to leave an expired file alone: a reader that was paused
+    /// together with the daemon has withdrawn nothing yet.
+    fn desired_file(&self, uptime_s: u64, must_not_refresh: bool) -> Option<Option<u64>> {
+        if self.is_ready && must_not_refresh { None } else { Some(self.is_ready.then_some(uptime_s)) }
+    }
+
     fn record_readiness(&mut self, not_ready_reason: Option<String>, now: Instant) {
         let Some(reason) = not_ready_reason else {
             if !self.is_ready {
@@ -177,6 +183,16 @@ mod tests {
             signal.is_ready
         });
         assert_eq!(ready, [false, true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn expired_file_stays_until_the_debounce_ends() {
+        let (start, mut signal) = (Instant::now(), DebouncedReadiness::default());
+        let files = [(0, false), (5, true), (6, true), (7, false)].map(|(s, is_stalled)| {
+            signal.record_readiness(is_stalled.then(|| "why".to_owned()), start + Duration::from_secs(s));
+            signal.desired_file(s, is_stalled)
+        });
+        assert_eq!(files, [Some(Some(0)), None, Some(None), Some(Some(7))]);
     }
 
     #[test]
