@@ -3,7 +3,7 @@
 
 use super::check::{self, ProcessGroup};
 use super::netns::{Namespace, PARENT_GROUP, WAN_LINK};
-use super::restart::{PATIENCE, RestartBackoff, connect_timeout};
+use super::restart::{PATIENCE, RestartBackoff, has_failed_to_connect};
 use super::uplink;
 use crate::signals::ShutdownSignals;
 use rustix::process::Signal;
@@ -230,7 +230,11 @@ impl Follower<'_> {
         mut was_line_silent: bool,
     ) -> Result<String, Outcome> {
         let (mut connected_at, mut known_addresses) = (Instant::now(), Vec::new());
+        let mut online_at = connected_at;
         loop {
+            if self.is_any_uplink_up.get() {
+                online_at = Instant::now();
+            }
             let has_route: bool =
                 self.namespace.ip("route show default type unicast").await.is_ok_and(|it| !it.is_empty());
             if has_route {
@@ -246,8 +250,7 @@ impl Follower<'_> {
                     ));
                 }
                 known_addresses = addresses;
-            } else if connected_at.elapsed() >= connect_timeout(was_line_silent, self.is_any_uplink_up.get())
-            {
+            } else if has_failed_to_connect(was_line_silent, connected_at.elapsed(), online_at.elapsed()) {
                 return Err((ServiceState::Failed, tidegate_api::NO_ROUTE_FROM_PROVIDER.to_owned()));
             }
             // Without a route, the client is still trying by itself.

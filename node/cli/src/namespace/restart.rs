@@ -8,17 +8,23 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// The delay returns to `PATIENCE` after the service has worked for this long without a break.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT_AFTER_SILENCE: Duration = Duration::from_secs(600);
+const OFFLINE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns how long an uplink's service may lack a default route before it has failed, which moves the group.
+/// Returns true if an uplink's service has lacked its default route for too long, which moves the group.
 ///
 /// If the line was silent, the other node would probably get no route either. A site without another uplink still tries
 /// that node soon, because the fault may be this node's alone.
-pub(super) fn connect_timeout(was_line_silent: bool, is_site_online: bool) -> Duration {
-    Duration::from_secs(match (was_line_silent, is_site_online) {
-        (false, _) => 30,
-        (true, false) => 60,
-        (true, true) => 600,
-    })
+pub(super) fn has_failed_to_connect(
+    was_line_silent: bool,
+    without_route: Duration,
+    without_any_uplink: Duration,
+) -> bool {
+    match was_line_silent {
+        false => without_route >= CONNECT_TIMEOUT,
+        true => without_route >= CONNECT_TIMEOUT_AFTER_SILENCE || without_any_uplink >= OFFLINE_TIMEOUT,
+    }
 }
 
 pub(super) struct RestartBackoff {
@@ -62,7 +68,13 @@ mod tests {
 
     #[test]
     fn only_a_site_with_another_uplink_waits_long() {
-        assert_eq!([false, true].map(|is_online| connect_timeout(true, is_online).as_secs()), [60, 600]);
+        for (without_route_s, offline_s, has_failed) in
+            [(45, 45, false), (60, 60, true), (300, 6, false), (600, 0, true)]
+        {
+            let [without_route, offline] = [without_route_s, offline_s].map(Duration::from_secs);
+            assert_eq!(has_failed_to_connect(true, without_route, offline), has_failed);
+            assert!(has_failed_to_connect(false, without_route, offline));
+        }
     }
 
     #[test]
