@@ -30,7 +30,8 @@ pub fn active_node(member: LabMember<'_>) -> Option<u32> {
 pub fn make_active(lab: &TestLab, node: u32) {
     let target = lab.member(node);
     wait_until(&format!("the switchover to node{node} succeeds"), || {
-        active_node(target) == Some(node) || target.switch_over(target).is_ok()
+        // The switchover of a vacant group could tie with its first election, which the lower node ID wins.
+        active_node(target).is_some_and(|active| active == node || target.switch_over(target).is_ok())
     });
     wait_until(&format!("node{node} is active"), || {
         (1..=2).all(|number| active_node(lab.member(number)) == Some(node))
