@@ -68,11 +68,12 @@ impl RouteSnapshot {
             .ok_or(DropReason::RouteRefused)
     }
 
-    /// Returns true if `hops` belong to the main table's default route, the only one that follows the uplinks' health.
-    pub fn is_main_default(&self, key: &RouteKey, hops: OfferedHops<'_>) -> bool {
+    /// Returns true if `hops` belong to the default route that the daemon maintains in the main table.
+    pub fn follows_uplink_health(&self, key: &RouteKey, hops: OfferedHops<'_>) -> bool {
         let main = self.tables.first().and_then(|main| main.longest_prefix_match(key.src, key.dst));
         main.and_then(OfferedHops::of_route)
             .is_some_and(|it| it.is_default && std::ptr::eq(it.best, hops.best))
+            && !self.are_uplinks_overridden[usize::from(!key.dst.is_v4())]
     }
 
     /// Routes a reply out of the interface `port`, on which its connection arrived. `key` has the server's

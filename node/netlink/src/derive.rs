@@ -184,6 +184,8 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
             builder.declare_uplink(*port, hop.gateway.into(), !state.uplink_routes.has_failed(hop));
         }
     }
+    let is_overridden = |is_v6: bool| state.uplink_routes.overriding_metric(is_v6).is_some();
+    builder.set_uplinks_overridden([false, true].map(is_overridden));
 
     let active_members = state.bond_members.values().filter(|it| it.is_active && it.is_mii_up);
     builder.set_active_bond_members(active_members.map(|it| it.link.ifindex).collect());

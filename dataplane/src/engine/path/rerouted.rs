@@ -141,7 +141,7 @@ impl PathSelector<'_> {
         let has_started_here: bool =
             flow.path.moves == 0 && flow.scope() == RouteScope::Default && !self.fits(flow, best);
         (!hops.best.contains(own)
-            && self.routes.is_main_default(&flow.key, hops)
+            && self.routes.follows_uplink_health(&flow.key, hops)
             && (self.priority(own) <= self.priority(best)
                 || has_started_here && self.keeps_session(flow, own, best)))
         .then_some(own)

@@ -36,6 +36,7 @@ impl SnapshotBuilder {
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
             uplinks: Vec::new(),
+            are_uplinks_overridden: [false; 2],
             gateways: Default::default(),
             ipsec_policies: IpsecPolicies::default(),
             port_hashing: PortHashing::default(),
@@ -117,6 +118,13 @@ impl SnapshotBuilder {
         self.add_to_routing_digest(uplink);
         self.0.uplinks.push(uplink);
         self.register_gateway(Some(port), Some(gateway));
+        self
+    }
+
+    /// Records, for IPv4 and IPv6, whether another default route in the main table takes precedence over the uplinks.
+    pub fn set_uplinks_overridden(&mut self, by_family: [bool; 2]) -> &mut Self {
+        self.add_to_routing_digest(by_family);
+        self.0.are_uplinks_overridden = by_family;
         self
     }
 

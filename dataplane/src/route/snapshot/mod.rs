@@ -100,6 +100,8 @@ pub struct RouteSnapshot {
     /// for IPv6.
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
     pub(super) uplinks: Vec<UplinkGateway>,
+    /// For IPv4 and IPv6, true if another default route in the main table takes precedence over the uplinks.
+    pub(super) are_uplinks_overridden: [bool; 2],
     /// A few gateways for each interface and family, with true for IPv4. Uplinks and default routes come first.
     gateways: BTreeMap<(PortId, bool), Vec<Addr>>,
     ipsec_policies: IpsecPolicies,

@@ -115,6 +115,22 @@ fn replies_obey_rules_and_specific_routes() {
 }
 
 #[test]
+fn replies_obey_an_overriding_default_route_in_its_family() {
+    let mut site = Site::pair(OneZone, &uplink_tables("all"));
+    for node in [1, 2] {
+        site.install_snapshot(node, |builder| {
+            network::add_default_routes(builder, &[ProviderB], &[ProviderA]);
+            network::declare_uplinks(builder, &[ProviderA, ProviderB], true);
+            builder.set_uplinks_overridden([true, false]);
+        });
+    }
+    for (family, line) in [(V4, ProviderB), (V6, ProviderA)] {
+        let flow = site.start(ProviderA, inbound(family, proto::UDP, HOST, 4000));
+        assert_eq!(site.reply(&flow), Ok((line, flow.sent.reversed())));
+    }
+}
+
+#[test]
 fn private_flow_restarts_on_its_floating_route() {
     let nat = "[[source_nat]]\nname = 'a'\nto = 'outside'\naddress = 'group'\n";
     let mut site = Site::standalone(TwoZones, &(uplink_tables("all") + nat));
