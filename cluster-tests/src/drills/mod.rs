@@ -20,6 +20,7 @@ use crate::LabError;
 use crate::bench::flood::start_syn_flood;
 use crate::ecmp::{self, BgpSite, Suite};
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML};
+use crate::sys::deadline::Deadline;
 use crate::sys::{StopFlag, run, write_file};
 use crate::traffic::Flood;
 
@@ -224,12 +225,25 @@ fn wait_for_normal_ageing(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
     Ok(())
 }
 
+/// Waits until a drill has passed its checks of the cluster and the probe. Reads the logs, because the drill's fault
+/// can delay the API.
+pub fn wait_for_drill_start(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
+    Deadline::new(stop).poll_until_ok("the drill", || {
+        for member in lab.members() {
+            let log = member.log()?;
+            if log.rfind("drill started") > log.rfind("drill finished") {
+                return Ok(None);
+            }
+        }
+        Ok(Some("no member has started it".to_owned()))
+    })
+}
+
 /// Blocks all traffic to the client for `CLIENT_BLOCK_DURATION`, whatever the cluster does.
 fn block_client_traffic(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
     let client = lab.client();
     let nft = |rules: &str| run("ip", &["netns", "exec", client.name(), "nft", rules]).map(drop);
-    // Wait until the drill has queried the probe.
-    stop.sleep(Duration::from_millis(1_500))?;
+    wait_for_drill_start(lab, stop)?;
     nft("add table inet control; add chain inet control in { type filter hook input priority 0; policy \
          drop; }")?;
     let slept = stop.sleep(CLIENT_BLOCK_DURATION);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use tidegate_lab::drills::{
-    DrillTraffic, failed_checks, lab_spec, run_and_report, run_drill, with_supervisor,
+    DrillTraffic, failed_checks, lab_spec, run_and_report, run_drill, wait_for_drill_start, with_supervisor,
 };
 use tidegate_lab::lab::{Lab, LabMember, Routing};
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
@@ -162,7 +162,8 @@ mod slow {
             // Drop a few datagrams. The probe notices the loss only seconds later.
             let report = std::thread::scope(|scope| {
                 let drill = scope.spawn(|| run_drill(lab.member(1), "switchover", Some(&probe.url)));
-                sleep(Duration::from_millis(2_500));
+                wait_for_drill_start(&lab, &StopFlag::default())?;
+                sleep(Duration::from_millis(2_300));
                 drop_udp_briefly(&lab.client());
                 drill.join().unwrap()
             })?;
