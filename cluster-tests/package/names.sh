@@ -56,6 +56,7 @@ await "the gateway does not serve" tidegate --control control.sock gateway show
 
 client=(tidegate tunnel connect https://10.3.0.254 --ca gateway.pem --user ann --password-file password)
 connect() {
+  : >said
   "${client[@]}" --app work --interface work0 --dns >said 2>&1 &
   tunnel=$!
   disown
