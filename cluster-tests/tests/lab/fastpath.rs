@@ -151,6 +151,12 @@ fn small_frame_batches_arrive_intact_and_ordered() {
         (0..860).map(|n| (0..payload_len(n)).map(|at| (n + at) as u8).collect()).collect();
     // Queue the frames while the daemon is paused, so that the worker finds full batches.
     node.freeze().unwrap();
+    wait_until("the signal has stopped every thread", || {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid().unwrap())).unwrap();
+        threads.flatten().all(|thread| {
+            std::fs::read_to_string(thread.path().join("status")).is_ok_and(|it| it.contains("T (stopped)"))
+        })
+    });
     datagrams
         .iter()
         .for_each(|datagram| assert_eq!(client.send_to(datagram, server_address).unwrap(), datagram.len()));
