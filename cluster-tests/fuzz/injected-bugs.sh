@@ -1,9 +1,9 @@
 #!/bin/sh
 # Checks that the fuzz targets can detect bugs. Builds them with a panic injected into the parser and an incorrect
-# transition injected into the TCP tracker. Fails unless each bug is found within SECONDS (default: 60), starting from
-# only the committed seeds.
+# transition injected into the TCP tracker. Fails unless each bug is found within SECONDS (default: 600), starting from
+# only the committed seeds. The search is random, and takes about a minute on average for the transition.
 set -eu
-seconds=${1:-60}
+seconds=${1:-600}
 here=$(cd "$(dirname "$0")" && pwd)
 bin=$("$here/build.sh" --features injected-bugs)
 work=$here/../../target/fuzz/injected-bugs
