@@ -111,7 +111,7 @@ pub struct ElectionClusterView<'a> {
     /// Probe observations per group. A missing entry means that nothing was observed.
     pub probe_observations: &'a [ProbeObservations],
     /// Pairs of group and node where the node, by its own report, would serve the group worse than this node.
-    /// A drain or preemption avoids these nodes unless their health penalty is lower than this node's.
+    /// A drain or preemption avoids these nodes unless this node has more failures. Minor issues do not count.
     pub candidates_worse_than_local: &'a [(GroupId, u16)],
     /// The ranks of the nodes, including this one. Empty if the health penalties alone decide.
     pub candidate_ranks: &'a [CandidateRank],

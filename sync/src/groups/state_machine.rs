@@ -341,7 +341,7 @@ impl GroupStateMachine {
         let undrained_penalty = inputs.penalty_without_drain;
         let is_as_good = |c: &ElectionCandidate| {
             let is_worse = view.candidates_worse_than_local.contains(&(inputs.group, c.id.node));
-            let has_no_more_issues: bool = c.health_penalty < undrained_penalty
+            let has_no_more_issues: bool = c.health_penalty.max(penalty::MINOR_ISSUE) < undrained_penalty
                 || c.health_penalty <= undrained_penalty.max(penalty::MINOR_ISSUE) && !is_worse;
             c.loss.essential_failures < local.loss.essential_failures
                 || c.loss <= local.loss && has_no_more_issues

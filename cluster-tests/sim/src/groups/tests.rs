@@ -273,6 +273,19 @@ fn worse_standby_takes_over_only_on_failure() {
     assert_eq!(world.active_nodes(), [2]);
 }
 
+/// A standby without the program of a virtual service has no penalty, so it looks healthier than a node in hold-down.
+#[test]
+fn drain_selects_worse_standby_only_after_a_failure() {
+    for (own_penalty, active_node) in [(0, 1), (penalty::MINOR_ISSUE, 1), (2, 2)] {
+        let mut world = GroupWorld::new(&[200, 100], true, 33).started();
+        world.node(1).worse_candidates = vec![(GROUP, 2)];
+        world.node(1).inputs.health_penalty = penalty::DRAINED;
+        world.node(1).inputs.penalty_without_drain = own_penalty;
+        world.advance(5_000);
+        assert_eq!(world.active_nodes(), [active_node], "penalty {own_penalty}");
+    }
+}
+
 /// A failover proceeds despite the standby's readiness issues if the alternative is no active node, or a less
 /// healthy one.
 #[test]
