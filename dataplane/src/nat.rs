@@ -378,7 +378,7 @@ impl ReplyIndex {
         self.storage.get().is_some_and(|memory| {
             memory
                 .entries(memory.candidate_buckets(hash))
-                .any(|it| it.fetch_update(SeqCst, SeqCst, free_if_held).is_ok())
+                .any(|it| it.try_update(SeqCst, SeqCst, free_if_held).is_ok())
         })
     }
 

@@ -75,6 +75,6 @@ impl PublicPorts {
     }
 
     fn update_first(&self, socket: HostSocket, update: impl Fn(u64) -> Option<u64>) -> bool {
-        self.bucket(socket.hash).iter().any(|cell| cell.fetch_update(Relaxed, Relaxed, &update).is_ok())
+        self.bucket(socket.hash).iter().any(|cell| cell.try_update(Relaxed, Relaxed, &update).is_ok())
     }
 }

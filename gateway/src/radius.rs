@@ -105,10 +105,10 @@ fn hide_password(password: &[u8], secret: &[u8], authenticator: [u8; 16]) -> Vec
     let mut padded = password.to_vec();
     padded.resize(password.len().max(1).next_multiple_of(16), 0);
     let mut previous_block = authenticator;
-    for block in padded.chunks_exact_mut(16) {
+    for block in padded.as_chunks_mut::<16>().0 {
         let mask = Md5::new().chain_update(secret).chain_update(previous_block).finalize();
         block.iter_mut().zip(mask).for_each(|(byte, mask)| *byte ^= mask);
-        previous_block.copy_from_slice(block);
+        previous_block = *block;
     }
     padded
 }

@@ -121,7 +121,7 @@ pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, TextError> {
 pub fn decode_detecting_encoding(bytes: Vec<u8>) -> Result<(String, Option<AssumedEncoding>), TextError> {
     reject_compressed(&bytes)?;
     if let Some(decode_unit) = detect_utf16(&bytes) {
-        let units = bytes.chunks_exact(2).map(|pair| decode_unit([pair[0], pair[1]]));
+        let units = bytes.as_chunks().0.iter().copied().map(decode_unit);
         let text = char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
         return Ok((normalize_bom_and_newlines(text)?, Some(AssumedEncoding::Utf16)));
     }
@@ -175,7 +175,7 @@ fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
         [0xfe, 0xff, ..] => return Some(u16::from_be_bytes),
         _ => {}
     }
-    let pairs = || bytes.chunks_exact(2).take(SAMPLED_BYTE_PAIRS);
+    let pairs = || bytes.as_chunks::<2>().0.iter().take(SAMPLED_BYTE_PAIRS);
     let nuls = |i: usize| pairs().filter(|pair| pair[i] == 0).count();
     // Allow for some characters without a NUL byte, such as the euro sign.
     let threshold = (pairs().len() * 3 / 4).max(1);

@@ -33,7 +33,7 @@ fuzz_target!(|data: &[u8]| {
         MAX_HELD_FRAGMENTS_PER_DATAGRAM.into(),
     );
     let mut now = 0;
-    for step in data.chunks_exact(BYTES_PER_FRAGMENT) {
+    for step in data.as_chunks::<BYTES_PER_FRAGMENT>().0 {
         now += u64::from(step[6] & 0x3f);
         if step[6] & 0x40 != 0 {
             cache.expire(Now(now));

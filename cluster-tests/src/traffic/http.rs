@@ -81,12 +81,12 @@ pub fn write_random_file(path: &Path, bytes: u64, seed: u64) -> Result<String, L
     let mut chunk = vec![0u8; CHUNK_BYTES];
     let mut remaining = bytes;
     while remaining > 0 {
-        for word in chunk.chunks_exact_mut(8) {
+        for word in chunk.as_chunks_mut().0 {
             // xorshift64 is fast and has no pattern that could hide corruption from a 16-bit checksum.
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
-            word.copy_from_slice(&state.to_le_bytes());
+            *word = state.to_le_bytes();
         }
         let length = remaining.min(CHUNK_BYTES as u64) as usize;
         hash.update(&chunk[..length]);

@@ -31,7 +31,7 @@ impl DirtyMarks {
     /// Clears the marks of at least the first `slots` slots, and calls `on_marked` for every marked slot. An
     /// entry that changes concurrently is marked again.
     pub(crate) fn drain(self, slots: u32, mut on_marked: impl FnMut(SlotId)) {
-        for (page, words) in (0..mark_page_count(slots)).zip(self.0.chunks_exact(DIRTY_MARK_PAGE_WORDS)) {
+        for (page, words) in (0..mark_page_count(slots)).zip(self.0.as_chunks::<DIRTY_MARK_PAGE_WORDS>().0) {
             let line = |number: u32| &words[number as usize * CACHE_LINE_WORDS..][..CACHE_LINE_WORDS];
             drain_marks_in_cache_line(line(0), |group| {
                 drain_marks_in_cache_line(line(1 + group), |entry| {

@@ -136,10 +136,9 @@ struct ChecksumDelta(u32);
 impl ChecksumDelta {
     /// Overwrites `words` with `new` and adds the change to the adjustment.
     fn replace_words(&mut self, words: &mut [u8], new: &[u8]) {
-        for (old, new) in words.chunks_exact_mut(2).zip(new.chunks_exact(2)) {
-            self.0 += u32::from(!u16::from_be_bytes([old[0], old[1]]))
-                + u32::from(u16::from_be_bytes([new[0], new[1]]));
-            old.copy_from_slice(new);
+        for (old, new) in words.as_chunks_mut().0.iter_mut().zip(new.as_chunks().0) {
+            self.0 += u32::from(!u16::from_be_bytes(*old)) + u32::from(u16::from_be_bytes(*new));
+            *old = *new;
         }
     }
 

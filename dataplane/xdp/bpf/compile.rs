@@ -9,7 +9,11 @@ pub(crate) fn compile(source: &str, clang_args: &[&str], object_name: &str) {
     let clang = std::env::var("CLANG").unwrap_or_else(|_| "clang".into());
     let object_path = PathBuf::from(std::env::var("OUT_DIR").expect("cargo sets OUT_DIR")).join(object_name);
     let mut command = Command::new(&clang);
-    command.args(["-target", "bpf", "-O2", "-g", "-Wall", "-Werror", "-mcpu=v3"]);
+    command.args(["-target", "bpf", "-O2", "-g", "-Wall", "-mcpu=v3"]);
+    // A newer clang may have more warnings, so they are errors only with the tested one, from Debian 12.
+    if Command::new(&clang).arg("-dumpversion").output().is_ok_and(|it| it.stdout.starts_with(b"14.")) {
+        command.arg("-Werror");
+    }
     // The kernel's uapi headers include <asm/types.h>, which Debian installs in a per-architecture directory.
     let arch = std::env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
     let multiarch = format!("/usr/include/{arch}-linux-gnu");

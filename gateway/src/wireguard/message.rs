@@ -39,10 +39,7 @@ impl MessageType {
     #[inline]
     pub(super) fn write_header(self, indexes: &[u32], message: &mut [u8]) {
         let fields = std::iter::once(self as u32).chain(indexes.iter().copied());
-        message
-            .chunks_exact_mut(4)
-            .zip(fields)
-            .for_each(|(chunk, n)| chunk.copy_from_slice(&n.to_le_bytes()));
+        message.as_chunks_mut().0.iter_mut().zip(fields).for_each(|(chunk, n)| *chunk = n.to_le_bytes());
     }
 }
 

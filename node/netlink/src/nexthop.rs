@@ -20,7 +20,7 @@ pub(super) fn parse_nexthop_object(payload: &[u8]) -> Option<(u32, NextHopObject
         let (kind, value) = (attribute.kind() & !NLA_FLAGS_MASK, attribute.value());
         match kind {
             1 => id = parse_u32(value),
-            2 => group = Some(value.chunks_exact(8).map(parse_group_member).collect()),
+            2 => group = Some(value.as_chunks().0.iter().map(parse_group_member).collect()),
             5 => hop.ifindex = parse_u32(value)?,
             6 => hop.gateway = parse_address(value),
             7 | 8 => hop.encapsulated = true,
@@ -38,7 +38,7 @@ pub(super) fn parse_nexthop_object(payload: &[u8]) -> Option<(u32, NextHopObject
 }
 
 /// Parses `struct nexthop_grp`: the id, the weight minus one and, since Linux 6.12, the weight's high byte.
-fn parse_group_member(bytes: &[u8]) -> (u32, u16) {
+fn parse_group_member(bytes: &[u8; 8]) -> (u32, u16) {
     let id = parse_u32(&bytes[..4]).unwrap_or(0);
     (id, u16::from_le_bytes([bytes[4], bytes[5]]).saturating_add(1))
 }

@@ -60,9 +60,9 @@ impl ProbeRequest {
         chunk[20..22].copy_from_slice(&self.queried_denied_port.to_be_bytes());
         chunk[24..32].copy_from_slice(&self.seq.to_be_bytes());
         let mut seed = splitmix64(splitmix64(self.client_id ^ u64::from(self.flow_index)) ^ self.seq);
-        for word in chunk[REPLY_FIELDS_RANGE.end..].chunks_exact_mut(8) {
+        for word in chunk[REPLY_FIELDS_RANGE.end..].as_chunks_mut().0 {
             seed = splitmix64(seed);
-            word.copy_from_slice(&seed.to_be_bytes());
+            *word = seed.to_be_bytes();
         }
         chunk
     }

@@ -32,7 +32,7 @@ struct RelayFaults {
 impl RelayFaults {
     /// Decrements `count` and returns true, unless it is already zero.
     fn try_consume(count: &AtomicU32) -> bool {
-        count.fetch_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok()
+        count.try_update(SeqCst, SeqCst, |count| count.checked_sub(1)).is_ok()
     }
 }
 

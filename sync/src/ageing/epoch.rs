@@ -417,7 +417,8 @@ mod tests {
             let used = if i % 20 < 10 { 850 } else { 550 };
             cluster.step(used, &[1, 2, 3]);
         }
-        let durations_ms: Vec<u64> = cluster.switch_times_ms.chunks_exact(2).map(|t| t[1] - t[0]).collect();
+        let durations_ms: Vec<u64> =
+            cluster.switch_times_ms.as_chunks().0.iter().map(|[start, end]| end - start).collect();
         assert!(
             durations_ms.iter().zip([2_000, 4_000, 8_000, 16_000, 32_000]).all(|(ms, min_ms)| *ms >= min_ms)
         );

@@ -58,7 +58,7 @@ impl DeadlineMap {
             (std::cmp::Reverse(deadline_if_tag_matches(entry, key)), entry & DEADLINE_MASK)
         };
         if let Some(entry) = self.bucket(key).iter().min_by_key(rank) {
-            let _ = entry.fetch_update(Relaxed, Relaxed, |old: u64| {
+            let _ = entry.try_update(Relaxed, Relaxed, |old: u64| {
                 Some(key.0 & !DEADLINE_MASK | update(deadline_if_tag_matches(old, key)).min(DEADLINE_MASK))
             });
         }
