@@ -22,10 +22,11 @@ pub fn find_binary(name: &'static str, env_var: &str) -> Result<PathBuf, LabErro
 
 /// Returns the directory that holds the binaries of the running program's profile, such as `target/debug`.
 fn profile_directory() -> Result<PathBuf, LabError> {
-    let mut directory: PathBuf =
+    let program: PathBuf =
         std::env::current_exe().map_err(|source| LabError::system("find this program's path", source))?;
-    directory.pop();
-    let is_test: bool = directory.ends_with("deps") && directory.pop();
+    let test_profile: Option<&Path> = profile_directory_of_test(&program);
+    let is_test: bool = test_profile.is_some();
+    let directory: PathBuf = test_profile.or(program.parent()).unwrap_or(&program).to_owned();
     static NEWER_SOURCE: OnceLock<Option<PathBuf>> = OnceLock::new();
     // Check both binaries, because each can start the other.
     let find_stale =
@@ -37,6 +38,21 @@ fn profile_directory() -> Result<PathBuf, LabError> {
         return Err(LabError::StaleBinary { directory, newer_source: source.clone() });
     }
     Ok(directory)
+}
+
+/// Returns the profile directory that contains a test program, or `None` for any other program.
+///
+/// Up to Rust 1.99, a test is in `PROFILE/deps`, and from 1.100 in `PROFILE/build/PACKAGE/HASH/out`.
+fn profile_directory_of_test(program: &Path) -> Option<&Path> {
+    let directory = program.parent()?;
+    if directory.ends_with("deps") {
+        return directory.parent();
+    }
+    directory
+        .ancestors()
+        .nth(3)
+        .filter(|build| directory.ends_with("out") && build.ends_with("build"))?
+        .parent()
 }
 
 /// Fails unless this program and the daemon are release builds.
@@ -64,6 +80,20 @@ fn newer_source(binary: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Fails if a test looks for the daemon beside itself, or if an installed program counts as a test.
+    #[test]
+    fn tests_find_their_profile_in_both_cargo_layouts() {
+        for (program, profile) in [
+            ("/src/target/debug/deps/lab-01ab", Some("/src/target/debug")),
+            ("/src/target/debug/build/tidegate-cluster-tests/01ab/out/lab-01ab", Some("/src/target/debug")),
+            ("/src/target/release/tidegate-lab", None),
+            ("/build/tidegate/target/release/tidegate-lab", None),
+            ("/opt/out/tidegate-lab", None),
+        ] {
+            assert_eq!(profile_directory_of_test(Path::new(program)), profile.map(Path::new), "{program}");
+        }
+    }
 
     #[test]
     fn binary_older_than_its_source_is_stale() {
