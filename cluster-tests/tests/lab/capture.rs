@@ -137,7 +137,8 @@ fn capture_survives_death_of_forwarding_node() {
     let active_node = lab.member(1).json(&["group", "list"]).unwrap()["groups"][0]["holder"].take();
     let [victim, queried_node] =
         if active_node == "node1" { [1, 2] } else { [2, 1] }.map(|number| lab.member(number));
-    let path = queried_node.write_file("download.pcapng", "").unwrap();
+    // Debian's AppArmor profile for tcpdump allows this extension, but not `.pcapng`.
+    let path = queried_node.write_file("download.pcap", "").unwrap();
     let (is_done, received) = (AtomicBool::new(false), AtomicU64::new(0));
     let (code, report) = std::thread::scope(|scope| {
         let _done = SetOnDrop(&is_done);
