@@ -51,10 +51,6 @@ fn watch_both_nodes_forward(lab: &Lab, stop: &StopFlag) -> Result<String, LabErr
 pub(super) fn activate_both_nodes(lab: &Lab, stop: &StopFlag) -> Result<(), LabError> {
     for number in [1, 2] {
         let (node, group) = (lab.member(number), number.to_string());
-        // A node that has just started can be in sync before it has received a heartbeat.
-        wait_for(&format!("node{number} knows the active node of group {group}"), stop, || {
-            Ok(node.group_view(number)?.active_node)
-        })?;
         node.json(&["cluster", "switchover", "--if-needed", "--group", &group, "--to", node.name()])?;
         wait_until_active(lab, number, number, stop)?;
     }

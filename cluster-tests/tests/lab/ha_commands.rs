@@ -4,9 +4,9 @@ use serde_json::json;
 use tidegate_lab::lab::{DEFAULT_POLICY, Routing};
 use tidegate_lab::sys::StopFlag;
 
-use crate::common::cluster::{apply_policy, start_cluster};
+use crate::common::cluster::{apply_policy, cluster_view, start_cluster};
 use crate::common::replication::wait_in_sync;
-use crate::common::{TestLab, wait_for, wait_until};
+use crate::common::{TestLab, start_lab, wait_for, wait_until};
 
 fn wait_for_active_node(lab: &TestLab, active_node: u32) {
     wait_until(&format!("both nodes see that node{active_node} holds the addresses"), || {
@@ -57,6 +57,24 @@ fn drain_failover_and_reset_commands_work() {
         entries.filter(|event| event["what"] == "taken").map(|event| &event["cause"]).collect();
     assert!(causes.contains(&&json!("drained")) && causes.contains(&&json!("forced")), "{causes:?}");
     check_two_groups_are_balanced(&lab);
+}
+
+/// Fails if a switchover is refused because the nodes have yet to hear each other, or to elect an active node.
+#[lab_test(repeat_after_stall)]
+fn switchover_waits_for_first_heartbeats() {
+    let lab = start_lab("early", |spec| {
+        (spec.nodes, spec.capacity, spec.routing, spec.clustered) = (2, 10_000, Routing::Virtual, false)
+    });
+    let (first, second, stop) = (lab.member(1), lab.member(2), StopFlag::default());
+    lab.form_cluster(&stop, |_| ()).unwrap();
+    first.switch_over(second).unwrap();
+    wait_for_active_node(&lab, 2);
+
+    first.kill().unwrap();
+    first.spawn().unwrap();
+    wait_until("node1 is a member again", || cluster_view(first).is_ok());
+    first.switch_over(first).unwrap();
+    wait_for_active_node(&lab, 1);
 }
 
 fn check_two_groups_are_balanced(lab: &TestLab) {

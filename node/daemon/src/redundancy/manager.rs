@@ -16,7 +16,7 @@ use tidegate_sync::groups::{
     ProbeObservations, QuorumDecision,
 };
 use tidegate_sync::replication::coordinator::ReplicationCoordinator;
-use tidegate_sync::replication::failure_detector::FailureDetector;
+use tidegate_sync::replication::failure_detector::{FailureDetector, PeerHeartbeatState};
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tidegate_workers::NodeWorkers;
 
@@ -145,6 +145,10 @@ impl GroupManager {
         segments: &[ProbeObservations],
         now: Now,
     ) {
+        let is_silent = |node: &u16| {
+            let state = detector.peer_state_and_heartbeat_age(*node, now).map(|(_, state, _)| state);
+            matches!(state, Some(PeerHeartbeatState::Silent | PeerHeartbeatState::Hung))
+        };
         let snapshot = ElectionSnapshot {
             quorum_decision: self.election.quorum_decision(),
             unreachable_quorum_nodes: self.election.unreachable_last_quorum_nodes(view),
@@ -152,6 +156,7 @@ impl GroupManager {
             adverts_by_node: view.adverts.iter().map(|(node, adverts)| (*node, adverts.to_vec())).collect(),
             forwarding_adverts: detector.forwarding_adverts(),
             reachable_nodes: view.live_peers.iter().map(|peer| peer.id.node).collect(),
+            silent_nodes: view.members.iter().copied().filter(is_silent).collect(),
             groups_claimed_by_others: segments
                 .iter()
                 .filter(|segment| {

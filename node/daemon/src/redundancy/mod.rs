@@ -66,6 +66,8 @@ pub(crate) struct ElectionSnapshot {
     pub(crate) forwarding_adverts: BTreeMap<u16, ForwardingAdvert>,
     /// Nodes that are reachable, directly or through other members.
     reachable_nodes: Vec<u16>,
+    /// Nodes whose heartbeats have stopped, unlike those that have yet to send their first.
+    silent_nodes: Vec<u16>,
     /// Groups whose addresses another node has recently claimed on the network.
     groups_claimed_by_others: Vec<GroupId>,
 }
@@ -84,8 +86,24 @@ impl ElectionSnapshot {
         }
         let active_node =
             group.active_node_claim.active_node.map(|it| it.node).filter(|node| *node != local_node)?;
-        (self.reachable_nodes.contains(&active_node) || self.groups_claimed_by_others.contains(&id))
-            .then_some(active_node)
+        (self.is_reachable(active_node) || self.groups_claimed_by_others.contains(&id)).then_some(active_node)
+    }
+
+    pub(crate) fn is_reachable(&self, node: u16) -> bool {
+        self.reachable_nodes.contains(&node)
+    }
+
+    /// Returns true if a switchover to `target` can be decided. That is so once the nodes agree on the group's active
+    /// node, and this node has either heard or lost both that node and the target.
+    pub(crate) fn can_decide_switchover(&self, id: GroupId, local_node: u16, target: u16) -> bool {
+        let is_silent = |node: u16| self.silent_nodes.contains(&node);
+        let is_known = |node: u16| node == local_node || self.advert(node, id).is_some() || is_silent(node);
+        let mut adverts = self.adverts_by_node.iter().filter_map(|(node, _)| self.advert(*node, id));
+        let is_agreed = self
+            .group(id)
+            .is_some_and(|group| adverts.all(|advert| advert.winning_claim == group.active_node_claim));
+        is_silent(target)
+            || is_agreed && is_known(target) && self.active_node(id, local_node).is_some_and(is_known)
     }
 
     /// Returns true if any node answers for the group's addresses, even an unknown one.
@@ -96,10 +114,9 @@ impl ElectionSnapshot {
     /// Returns true if an unreachable node answers for a group for which this node is not active. That node
     /// then has sessions too. Always returns false while this node has quorum and can reach a peer.
     pub(crate) fn has_group_on_unreachable_node(&self) -> bool {
-        let is_reachable = |node: u16| self.reachable_nodes.contains(&node);
         let is_served_elsewhere = |group: &GroupId| {
             let has_reachable_active = |group: &GroupStatus| {
-                group.active_node_claim.active_node.is_some_and(|it| is_reachable(it.node))
+                group.active_node_claim.active_node.is_some_and(|it| self.is_reachable(it.node))
             };
             self.group(*group)
                 .is_none_or(|group| group.address_announcement_seq == 0 && !has_reachable_active(group))
@@ -265,5 +282,57 @@ impl RedundancyState {
     /// Returns true if this node is active for any group.
     pub(crate) fn is_active_for_any_group(&self) -> bool {
         self.election_snapshot.borrow().groups.iter().any(|group| group.address_announcement_seq != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_dataplane::session::owner::NodeIncarnation;
+    use tidegate_sync::groups::ActiveNodeClaim;
+
+    /// Fails if node 1 decides a switchover before the election, during a tie or before it has heard the target.
+    /// Also fails if it delays an ordinary switchover, or the refusal of a dead target.
+    #[test]
+    fn switchover_waits_only_for_undecided_election() {
+        let group = GroupId(1);
+        let vacant = ActiveNodeClaim::default();
+        let [first, second] = [1, 2]
+            .map(|node| vacant.next(Some(NodeIncarnation { node, incarnation: 1 }), Default::default()));
+        for (local, advertised, silent_nodes, target, expected) in [
+            (first, Some(first), vec![], 2, true),
+            (second, Some(second), vec![], 1, true),
+            (vacant, Some(vacant), vec![], 2, false),
+            (first, Some(second), vec![], 1, false),
+            (first, None, vec![], 2, false),
+            (first, None, vec![], 1, true),
+            (first, None, vec![2], 2, true),
+            (second, None, vec![2], 2, true),
+        ] {
+            let sharing = SharingState::Off;
+            let advert = |winning_claim| GroupAdvert {
+                group_id: group,
+                winning_claim,
+                priority: 100,
+                health_penalty: 0,
+                sharing,
+            };
+            let election = ElectionSnapshot {
+                groups: vec![GroupStatus {
+                    group,
+                    active_node_claim: local,
+                    address_announcement_seq: (local == first).into(),
+                    address_probe_seq: 0,
+                    sharing,
+                    hosts: Default::default(),
+                    relays_services: false,
+                }],
+                adverts_by_node: advertised.iter().map(|claim| (2, vec![advert(*claim)])).collect(),
+                reachable_nodes: advertised.iter().map(|_| 2).collect(),
+                silent_nodes,
+                ..ElectionSnapshot::default()
+            };
+            assert_eq!(election.can_decide_switchover(group, 1, target), expected, "{target}: {election:?}");
+        }
     }
 }

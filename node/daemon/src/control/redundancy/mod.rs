@@ -39,6 +39,8 @@ const TARGET_IN_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that a node may take to become active for a group.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a switchover waits for the first heartbeats, and for an election that is in progress.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum wait for another node's state to reach this node by heartbeat.
 const HEARTBEAT_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum wait for another node's readiness report, which is polled about once per second.
@@ -90,6 +92,9 @@ pub(super) async fn move_groups(
             return Err(ApiError::usage("`--to` is required: name the node that should become active"));
         }
     };
+    if !request.forced {
+        wait_for_election(&node, request.group, to).await?;
+    }
     let placements = placements_of_selected_groups(&node, request.group)?;
     let to_move: Vec<GroupPlacement> =
         placements.into_iter().filter(|placement| placement.active_node != Some(to)).collect();
@@ -147,6 +152,16 @@ pub(super) async fn move_groups(
         });
     }
     Ok(MoveResponse { moves, changed: true, unanswered_nodes: nodes_missing_group_change(&node).await })
+}
+
+/// Waits until a switchover of the selected groups to node `to` can be decided, or until `ELECTION_TIMEOUT`.
+async fn wait_for_election(node: &Node, group: Option<u8>, to: u16) -> Result<(), ApiError> {
+    let (placements, local_id) = (placements_of_selected_groups(node, group)?, node.id());
+    let can_decide = |election: &Arc<ElectionSnapshot>| {
+        placements.iter().all(|it| election.can_decide_switchover(it.group, local_id, to))
+    };
+    drop(timeout(ELECTION_TIMEOUT, node.redundancy.watch_election().wait_for(can_decide)).await);
+    Ok(())
 }
 
 fn node_name(node: &Node, id: u16) -> String {
@@ -368,6 +383,13 @@ fn submit_group_request_locally(node: &Node, request: GroupRequest) {
 
 /// Handles a group command that another member forwarded.
 pub(super) async fn handle_forwarded_group_request(node: Arc<Node>, request: GroupRequest) -> ApiResult<()> {
+    // A node that has just started can hear this node one heartbeat before this node hears it.
+    if let GroupRequest::HandOver { target_node_id, .. } = request {
+        let is_heard = |election: &Arc<ElectionSnapshot>| election.is_reachable(target_node_id);
+        drop(
+            timeout(HEARTBEAT_PROPAGATION_TIMEOUT, node.redundancy.watch_election().wait_for(is_heard)).await,
+        );
+    }
     submit_group_request_locally(&node, request);
     Ok(())
 }
