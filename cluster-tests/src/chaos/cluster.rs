@@ -90,7 +90,7 @@ impl ChaosCluster {
             assign_to_node(&lab.client(), 1)?;
             assign_to_node(&lab.server(), 2)?;
         }
-        let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab)?;
+        let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab, is_balanced)?;
         soak.iter_mut().try_for_each(|soak| soak.start_traffic(&lab, &mut traffic, stop))?;
         let cluster: ChaosCluster = ChaosCluster {
             traffic,

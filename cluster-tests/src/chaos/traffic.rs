@@ -2,17 +2,15 @@
 //! probes for the virtual addresses.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::lab::{Gateway, Lab};
+use crate::lab::{GatewayMonitors, Lab};
 use crate::sys::StallMonitor;
 use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{Netns, StopFlag};
-use crate::traffic::{
-    AddressMonitor, Destination, DuplexUdpFlow, EchoStreams, MacBytes, NumberedFlow, ShortConnections,
-};
+use crate::traffic::{Destination, DuplexUdpFlow, EchoStreams, MacBytes, NumberedFlow, ShortConnections};
 
 /// Number of long-lived connections per path.
 const STREAMS_PER_PATH: usize = 10;
@@ -20,8 +18,6 @@ const STREAM_SEND_INTERVAL: Duration = Duration::from_millis(250);
 const SHORT_CONNECTION_INTERVAL: Duration = Duration::from_millis(100);
 const UDP_SEND_INTERVAL: Duration = Duration::from_millis(20);
 const DENIED_SEND_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between probes for a virtual address.
-const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// A node that has not answered for this long has released the address. The period spans many probes.
 const ADDRESS_RELEASE_TIME: Duration = Duration::from_millis(500);
 /// Maximum time for which two nodes may answer for the same address.
@@ -35,7 +31,7 @@ pub(super) struct ChaosTraffic {
     paths: Vec<PathTraffic>,
     /// A flow to a port that the policy denies.
     denied_flow: NumberedFlow,
-    address_monitors: [(AddressMonitor, [IpAddr; 2]); 2],
+    address_monitors: GatewayMonitors,
     stall_monitor: StallMonitor,
 }
 
@@ -84,7 +80,7 @@ impl PathTraffic {
 }
 
 impl ChaosTraffic {
-    pub(super) fn start(lab: &Lab) -> Result<ChaosTraffic, LabError> {
+    pub(super) fn start(lab: &Lab, is_balanced: bool) -> Result<ChaosTraffic, LabError> {
         let (client, server, plan) = (lab.client(), lab.server(), lab.plan());
         let address = |text: &str, port| {
             let ip: Result<IpAddr, _> = text.parse();
@@ -103,20 +99,7 @@ impl ChaosTraffic {
         ];
         let denied_flow =
             NumberedFlow::start(&client, &server, address(&plan.server.ipv4, 9)?, DENIED_SEND_INTERVAL)?;
-        let start_monitor = |host: &Netns, subnet: u8, gateway: &Gateway| {
-            let probe_source = (
-                Ipv4Addr::new(10, 81, subnet, 99),
-                Ipv6Addr::new(0xfd81, subnet.into(), 0, 0, 0, 0, 0, 0x99),
-            );
-            let addresses = [address(&gateway.ipv4, 0)?.ip(), address(&gateway.ipv6, 0)?.ip()];
-            let monitor =
-                AddressMonitor::start(host, "eth0", probe_source, &addresses, ADDRESS_PROBE_INTERVAL)?;
-            Ok::<_, LabError>((monitor, addresses))
-        };
-        let address_monitors = [
-            start_monitor(&client, 1, &plan.gateways.outside)?,
-            start_monitor(&server, 2, &plan.gateways.inside)?,
-        ];
+        let address_monitors = lab.monitor_gateways(is_balanced)?;
         Ok(ChaosTraffic { paths, denied_flow, address_monitors, stall_monitor: StallMonitor::start() })
     }
 

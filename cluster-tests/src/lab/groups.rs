@@ -1,15 +1,23 @@
-//! A lab's redundancy groups: finding the active node and requesting switchovers.
+//! A lab's redundancy groups: finding the active node, monitoring the virtual addresses and requesting switchovers.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Lab, LabMember};
+use super::{Gateway, Lab, LabMember};
 use crate::LabError;
-use crate::sys::{StopFlag, run_in};
+use crate::sys::deadline::check_failed;
+use crate::sys::{Netns, StopFlag, run_in};
+use crate::traffic::{AddressMonitor, CountedClaims, PacketSocket};
 
 /// The maximum number of pings to a gateway that does not respond. Each waits one second.
 const MAX_PING_ATTEMPTS: u32 = 60;
+/// Interval between probes for a virtual address.
+const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Address monitors on the client and the server, each with that host's gateway addresses.
+pub type GatewayMonitors = [(AddressMonitor, [IpAddr; 2]); 2];
 
 /// A member's view of a redundancy group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +49,32 @@ impl LabMember<'_> {
 }
 
 impl Lab {
+    /// Starts to record which nodes claim the gateway addresses. `is_balanced` says whether the group has `balance`.
+    pub fn monitor_gateways(&self, is_balanced: bool) -> Result<GatewayMonitors, LabError> {
+        let start = |host: Netns, segment: &str, subnet: u8, gateway: &Gateway| {
+            let probe_source = (
+                Ipv4Addr::new(10, 81, subnet, 99),
+                Ipv6Addr::new(0xfd81, subnet.into(), 0, 0, 0, 0, 0, 0x99),
+            );
+            let parse = |text: &str| text.parse().map_err(|error| check_failed(format!("{text}: {error}")));
+            let addresses: [IpAddr; 2] = [parse(&gateway.ipv4)?, parse(&gateway.ipv6)?];
+            let node_macs = self.plan().nodes.iter().map(|node| {
+                PacketSocket::open_sender(&Netns::new(&node.netns), segment).map(|socket| socket.mac())
+            });
+            let counted = match is_balanced {
+                true => CountedClaims::BroadcastOnly,
+                false => CountedClaims::All { node_macs: node_macs.collect::<Result<_, _>>()? },
+            };
+            AddressMonitor::start(&host, "eth0", probe_source, &addresses, ADDRESS_PROBE_INTERVAL, &counted)
+                .map(|monitor| (monitor, addresses))
+        };
+        let gateways = &self.plan().gateways;
+        Ok([
+            start(self.client(), "outside", 1, &gateways.outside)?,
+            start(self.server(), "inside", 2, &gateways.inside)?,
+        ])
+    }
+
     /// Waits until the client and the server can each ping their IPv4 and IPv6 gateways.
     pub(super) fn wait_gateways_reachable(&self, stop: &StopFlag) -> Result<(), LabError> {
         let plan = self.plan();

@@ -13,7 +13,6 @@ use std::time::{Duration, Instant};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use tidegate_dataplane::packet::OnLinkControlMessage;
 
 use super::{PacketSocket, TrafficThreads};
 use crate::LabError;
@@ -36,8 +35,25 @@ pub struct AddressMonitor {
     _threads: TrafficThreads,
 }
 
+/// The claims that show a station to be the active node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CountedClaims {
+    /// Every claim counts, and the monitor also sends unicast requests to these nodes.
+    All { node_macs: Vec<MacBytes> },
+    /// Only broadcast announcements and replies to broadcast requests count. With `balance`, a standby invites
+    /// single hosts and answers their unicast requests.
+    BroadcastOnly,
+}
+
+/// The requests that a monitor sends.
+struct Probes {
+    broadcast: Vec<Vec<u8>>,
+    unicast: Vec<Vec<u8>>,
+}
+
 #[derive(Debug, Default)]
 struct Observations {
+    ignores_unicast_claims: bool,
     claims: Vec<(IpAddr, ClaimPeriod)>,
     resets: Vec<ObservedReset>,
 }
@@ -70,14 +86,25 @@ impl AddressMonitor {
         probe_source: (Ipv4Addr, Ipv6Addr),
         addresses: &[IpAddr],
         interval: Duration,
+        counted: &CountedClaims,
     ) -> Result<AddressMonitor, LabError> {
         let socket = PacketSocket::open(host, ifname)?;
         let (source_v4, source_v6): (Ipv4Addr, Ipv6Addr) = probe_source;
-        let probes = addresses.iter().map(|address| build_probe(source_v4, source_v6, *address));
-        let probes: Vec<_> = probes
-            .collect::<io::Result<_>>()
-            .map_err(|error| LabError::system("write a question for an address", error))?;
-        let observations = Arc::new(Mutex::new(Observations::default()));
+        let build = |(node, address): (Option<MacBytes>, &IpAddr)| {
+            build_probe(source_v4, source_v6, *address, node)
+                .map_err(|error| LabError::system("build a request for an address", error))
+        };
+        let (node_macs, ignores_unicast_claims) = match counted {
+            CountedClaims::All { node_macs } => (node_macs.as_slice(), false),
+            CountedClaims::BroadcastOnly => (&[][..], true),
+        };
+        let unicast = node_macs.iter().flat_map(|mac| addresses.iter().map(|address| (Some(*mac), address)));
+        let probes = Probes {
+            broadcast: addresses.iter().map(|address| build((None, address))).collect::<Result<_, _>>()?,
+            unicast: unicast.map(build).collect::<Result<_, _>>()?,
+        };
+        let observations =
+            Arc::new(Mutex::new(Observations { ignores_unicast_claims, ..Observations::default() }));
         let (shared, mut threads) = (observations.clone(), TrafficThreads::default());
         threads.spawn(
             host,
@@ -106,7 +133,9 @@ impl AddressMonitor {
 
     /// Discards all recorded claims and resets.
     pub fn clear(&self) {
-        *lock(&self.observations) = Observations::default();
+        let mut observations = lock(&self.observations);
+        observations.claims.clear();
+        observations.resets.clear();
     }
 
     /// Returns all recorded TCP resets.
@@ -138,18 +167,20 @@ fn longest_conflict(periods: &[ClaimPeriod], max_gap: Duration) -> Duration {
 
 fn monitor_loop(
     socket: &PacketSocket,
-    probes: &[Vec<u8>],
+    probes: &Probes,
     interval: Duration,
     observations: &Mutex<Observations>,
     stop: &AtomicBool,
 ) {
     let (mut due, mut buffer) = (Instant::now(), [0; CAPTURE_BYTES]);
+    let mut unicast_probes = probes.unicast.iter().cycle();
     while !stop.load(Ordering::Relaxed) {
         let now = Instant::now();
         if now >= due {
             due = now + interval;
             // Sending fails while the link is down. A later probe will get through.
-            let _ = probes.iter().try_for_each(|probe| socket.send(probe));
+            let _ =
+                probes.broadcast.iter().chain(unicast_probes.next()).try_for_each(|probe| socket.send(probe));
         }
         let wait = PollTimeout::try_from(due.saturating_duration_since(now)).unwrap_or(PollTimeout::ZERO);
         // The poll result is not needed, because the receive below does not block.
@@ -169,11 +200,9 @@ impl Observations {
         if mac == PROBE_MAC {
             return;
         }
-        // A sharing standby invites single hosts and answers their refreshes, but never a broadcast request.
-        let is_invitation: bool =
-            OnLinkControlMessage::parse(frame).is_some_and(|it| it.is_gratuitous(frame));
-        let is_from_active_node: bool = frame[0] & 1 != 0 || frame.starts_with(&PROBE_MAC) && !is_invitation;
-        if let Some(address) = claimed_address(&packet).filter(|_| is_from_active_node) {
+        let answers_probe = frame.starts_with(&PROBE_MAC) && !is_announcement(&packet);
+        let is_counted = !self.ignores_unicast_claims || frame[0] & 1 != 0 || answers_probe;
+        if let Some(address) = claimed_address(&packet).filter(|_| is_counted) {
             self.record_claim(address, mac, now);
         }
         if let Some((from, to)) = reset_endpoints(&packet) {
@@ -207,6 +236,15 @@ fn claimed_address(packet: &LaxSlicedPacket<'_>) -> Option<IpAddr> {
     }
 }
 
+/// Returns true for gratuitous ARP, and for an IPv6 packet to a multicast address.
+fn is_announcement(packet: &LaxSlicedPacket<'_>) -> bool {
+    match &packet.net {
+        Some(LaxNetSlice::Arp(arp)) => arp.sender_protocol_addr() == arp.target_protocol_addr(),
+        Some(LaxNetSlice::Ipv6(v6)) => v6.header().destination_addr().is_multicast(),
+        _ => false,
+    }
+}
+
 fn reset_endpoints(packet: &LaxSlicedPacket<'_>) -> Option<(SocketAddr, SocketAddr)> {
     let Some(TransportSlice::Tcp(tcp)) = &packet.transport else { return None };
     let (from, to): (IpAddr, IpAddr) = match packet.net.as_ref()? {
@@ -217,12 +255,18 @@ fn reset_endpoints(packet: &LaxSlicedPacket<'_>) -> Option<(SocketAddr, SocketAd
     tcp.rst().then_some(((from, tcp.source_port()).into(), (to, tcp.destination_port()).into()))
 }
 
-/// Builds an ARP request or neighbour solicitation for `address`.
-fn build_probe(source_v4: Ipv4Addr, source_v6: Ipv6Addr, address: IpAddr) -> io::Result<Vec<u8>> {
+/// Builds an ARP request or neighbour solicitation for `address`, to `node` or else to all stations.
+fn build_probe(
+    source_v4: Ipv4Addr,
+    source_v6: Ipv6Addr,
+    address: IpAddr,
+    node: Option<MacBytes>,
+) -> io::Result<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
             // An ARP request for IPv4 over Ethernet (RFC 826).
-            let head = [&BROADCAST_MAC[..], &PROBE_MAC, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1]].concat();
+            let head =
+                [&node.unwrap_or(BROADCAST_MAC)[..], &PROBE_MAC, &[8, 6, 0, 1, 8, 0, 6, 4, 0, 1]].concat();
             let frame =
                 [&head[..], &PROBE_MAC, &source_v4.octets(), &[0; 6], &address.octets(), &[0; 18]].concat();
             Ok(frame)
@@ -232,10 +276,11 @@ fn build_probe(source_v4: Ipv4Addr, source_v6: Ipv6Addr, address: IpAddr) -> io:
             // The solicited-node group and its MAC (RFC 4291 section 2.7.1, RFC 2464 section 7).
             let group =
                 Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]));
-            let to = PacketBuilder::ethernet2(PROBE_MAC, [0x33, 0x33, 0xff, a, b, c]);
+            let (mac, destination) = node.map_or(([0x33, 0x33, 0xff, a, b, c], group), |mac| (mac, address));
+            let to = PacketBuilder::ethernet2(PROBE_MAC, mac);
             let option = [&[1, 1], &PROBE_MAC[..]].concat();
             let mut frame = Vec::new();
-            to.ipv6(source_v6.octets(), group.octets(), 255)
+            to.ipv6(source_v6.octets(), destination.octets(), 255)
                 .icmpv6_raw(NEIGHBOUR_SOLICITATION, 0, [0; 4])
                 .write(&mut frame, &[&address.octets()[..], &option].concat())
                 .map_err(io::Error::other)?;
@@ -278,6 +323,26 @@ mod tests {
         assert_eq!(claimants, [a, b, a]);
         assert_eq!(observations.claims[0].1.last_claim, start + Duration::from_millis(1));
     }
+
+    /// Fails if a lab without `balance` overlooks a standby that invites a host or answers its unicast request.
+    #[test]
+    fn unicast_claims_count_unless_balanced() {
+        let (standby, address) = ([2, 0, 0, 0, 0, 2], Ipv4Addr::new(10, 0, 0, 1));
+        let (mut reply_to_host, mut invitation) = (arp_reply(standby, address), arp_reply(standby, address));
+        reply_to_host[..6].copy_from_slice(&[2, 0, 0, 0, 0, 9]);
+        invitation[38..42].copy_from_slice(&address.octets());
+        for (frame, counts_with_balance) in
+            [(reply_to_host, false), (invitation, false), (arp_reply(standby, address), true)]
+        {
+            let counts = [false, true].map(|ignores_unicast_claims| {
+                let mut observations = Observations { ignores_unicast_claims, ..Observations::default() };
+                observations.record_frame(&frame, Instant::now());
+                !observations.claims.is_empty()
+            });
+            assert_eq!(counts, [true, counts_with_balance], "{frame:02x?}");
+        }
+    }
+
     /// Fails if alternating replies from two nodes are not seen as a conflict, or if a node that resumes
     /// later is treated as never having stopped.
     #[test]

@@ -17,7 +17,7 @@ mod tcp;
 mod trickle;
 mod udp;
 
-pub use address_monitor::{AddressMonitor, ClaimPeriod, MacBytes, ObservedReset};
+pub use address_monitor::{AddressMonitor, ClaimPeriod, CountedClaims, MacBytes, ObservedReset};
 pub use churn::{ChurnReport, ChurnSpec, run_churn, run_paced_churn, snmp_value};
 pub use duplex::DuplexUdpFlow;
 pub use flood::Flood;

@@ -1,15 +1,14 @@
 //! An HA pair with a witness, seen from its neighbours. The client and server each use a virtual address as
 //! their gateway, and their routes never change.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use tidegate_lab::lab::{LabMember, LabSpec, MemberGroupView, Routing};
-use tidegate_lab::traffic::{AddressMonitor, DuplexUdpFlow, EchoStreams};
+use tidegate_lab::lab::{GatewayMonitors, LabMember, LabSpec, MemberGroupView, Routing};
+use tidegate_lab::traffic::{DuplexUdpFlow, EchoStreams};
 
 use super::cluster::start_cluster;
 use super::replication::wait_in_sync;
-use super::{TestLab, WAIT_TIMEOUT, parse_ip, wait_for, wait_until};
+use super::{TestLab, WAIT_TIMEOUT, wait_for, wait_until};
 
 /// ID of the redundancy group in the lab's policy.
 const GROUP_ID: u32 = 1;
@@ -18,8 +17,6 @@ const GROUP_ID: u32 = 1;
 const MAX_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(3);
 /// A node that has not answered for this long has released the address. The period spans many probes.
 const ADDRESS_RELEASE_TIME: Duration = Duration::from_millis(500);
-/// Interval between probes for a virtual address.
-const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the number of the active node, as seen by `member`.
 pub fn active_node(member: LabMember<'_>) -> Option<u32> {
@@ -30,8 +27,7 @@ pub fn active_node(member: LabMember<'_>) -> Option<u32> {
 pub fn make_active(lab: &TestLab, node: u32) {
     let target = lab.member(node);
     wait_until(&format!("the switchover to node{node} succeeds"), || {
-        // The switchover of a vacant group could tie with its first election, which the lower node ID wins.
-        active_node(target).is_some_and(|active| active == node || target.switch_over(target).is_ok())
+        target.json(&["cluster", "switchover", "--if-needed", "--to", target.name()]).is_ok()
     });
     wait_until(&format!("node{node} is active"), || {
         (1..=2).all(|number| active_node(lab.member(number)) == Some(node))
@@ -52,8 +48,7 @@ pub fn make_active_for_group(lab: &TestLab, group: u32, node: u32) {
 pub struct HaPair {
     pub streams: [EchoStreams; 2],
     pub udp_flow: DuplexUdpFlow,
-    /// Address monitors on the client and the server, each with that host's gateway addresses.
-    pub address_monitors: [(AddressMonitor, [IpAddr; 2]); 2],
+    pub address_monitors: GatewayMonitors,
     // Declared last, so that the traffic in the lab's namespaces is dropped before the lab.
     pub lab: TestLab,
 }
@@ -77,21 +72,7 @@ impl HaPair {
         });
         wait_in_sync(&lab);
         let (client, server) = (lab.client(), lab.server());
-        let gateways = &lab.plan().gateways;
-        let start_monitor = |host, subnet: u8, gateway: &tidegate_lab::lab::Gateway| {
-            let probe_source = (
-                Ipv4Addr::new(10, 81, subnet, 99),
-                Ipv6Addr::new(0xfd81, subnet.into(), 0, 0, 0, 0, 0, 0x99),
-            );
-            let addresses = [parse_ip(&gateway.ipv4), parse_ip(&gateway.ipv6)];
-            (
-                AddressMonitor::start(host, "eth0", probe_source, &addresses, ADDRESS_PROBE_INTERVAL)
-                    .unwrap(),
-                addresses,
-            )
-        };
-        let address_monitors =
-            [start_monitor(&client, 1, &gateways.outside), start_monitor(&server, 2, &gateways.inside)];
+        let address_monitors = lab.monitor_gateways(false).unwrap();
         let interval = Duration::from_millis(250);
         let open = |address, count| lab.open_streams(address, count, interval);
         let streams = [open(lab.server_v4(7000), 80), open(lab.server_v6(7000), 20)];

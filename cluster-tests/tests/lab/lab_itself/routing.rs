@@ -10,7 +10,7 @@ use tidegate_lab::lab::link::{LinkChange, RelayResponse};
 use tidegate_lab::lab::{HostRoute, LabMember, Routing};
 use tidegate_lab::sys::{ProcessId, StopFlag};
 use tidegate_lab::traffic::{
-    AddressMonitor, DuplexUdpFlow, TrickleFlowSpec, TrickleFlows, UdpEcho, run_paced_churn,
+    AddressMonitor, CountedClaims, DuplexUdpFlow, TrickleFlowSpec, TrickleFlows, UdpEcho, run_paced_churn,
 };
 
 use crate::common::{
@@ -78,7 +78,9 @@ fn virtual_gateway_traffic_reaches_answering_node() {
     let monitored = [parse_ip(&gateways.outside.ipv4), parse_ip(&gateways.outside.ipv6)];
     let probe_source = ("10.81.1.99".parse().unwrap(), "fd81:1::99".parse().unwrap());
     let interval = Duration::from_millis(10);
-    let monitor = AddressMonitor::start(&lab.client(), "eth0", probe_source, &monitored, interval).unwrap();
+    let counted = CountedClaims::All { node_macs: Vec::new() };
+    let monitor =
+        AddressMonitor::start(&lab.client(), "eth0", probe_source, &monitored, interval, &counted).unwrap();
     let wait_for_claim_periods = |count: usize| {
         wait_until(&format!("{count} have answered"), || {
             monitored.iter().all(|address| monitor.claim_periods(*address).len() >= count)
