@@ -41,7 +41,8 @@ fn run_attempts(
     run_attempts(test, false, measure, on_repeat);
 }
 
-fn failure_timeout() -> Duration {
+/// Returns the failure detection time of the labs' default policy.
+pub fn failure_timeout() -> Duration {
     let policy = tidegate_policy::check(DEFAULT_POLICY, "policy.toml").parsed_policy;
     Duration::from_millis(
         policy.expect("the lab's policy is valid").replication.failure_detection_ms().into(),

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
+use tidegate_lab::harness::failure_timeout;
 use tidegate_lab::lab::link::LinkChange;
 use tidegate_lab::lab::{BALANCE_TOML, DEFAULT_POLICY, Lan, Routing, VIRTUAL_GROUP_TOML, assign_to_node};
 use tidegate_lab::sys::{Netns, StopFlag};
@@ -136,6 +137,47 @@ fn survivors_of_three_nodes_share_again() {
     office.wait_spread_over(&[2, 3]);
 }
 
+/// Returns how long `fault` interrupts a flow from the client. The time is derived from the lost datagrams, so a test
+/// that waits for a CPU does not lengthen it.
+fn outage(lab: &TestLab, fault: impl FnOnce()) -> Duration {
+    let interval = Duration::from_millis(10);
+    let flow = lab.start_numbered_flow(lab.server_v4(4000), interval);
+    flow.wait_arrival(WAIT_TIMEOUT).expect("the flow starts");
+    let first = flow.next_sequence();
+    fault();
+    flow.wait_arrival(WAIT_TIMEOUT).expect("the flow resumes");
+    let end = flow.next_sequence();
+    flow.wait_arrival(WAIT_TIMEOUT).expect("the flow continues");
+    let received = flow.received_before(end) - flow.received_before(first);
+    interval * (end - first - received as u64) as u32
+}
+
+/// Fails if the hosts of a dead standby return only with the second recall, which follows two detection times after
+/// the first, or have to find the active node by themselves.
+#[lab_test(repeat_after_stall)]
+fn recall_is_as_fast_as_failover() {
+    let lab = start("fast", 2);
+    let outage_without = |node: u32| {
+        outage(&lab, || {
+            lab.member(node).kill().unwrap();
+            // The fast path must not outlive the daemon.
+            lab.unplug(lab.member(node), "outside").unwrap();
+        })
+    };
+    move_to_standby(&lab, &lab.client());
+    let recall = outage_without(2);
+    lab.plug(lab.member(2), "outside").unwrap();
+    lab.member(2).start(&StopFlag::default()).unwrap();
+    assign_to_node(&lab.client(), 1).unwrap();
+    wait_until("the pair is redundant", || {
+        lab.member(1).run_checked(&["status", "--require", "redundant"]).is_ok()
+    });
+    let failover = outage_without(1);
+    println!("a recall took {recall:?}, and a failover {failover:?}");
+    assert!(recall <= failover + failure_timeout() * 3 / 2, "{recall:?} against {failover:?}");
+}
+
+/// Fails if a standby that cannot reach its gateway keeps its hosts for more than the guide's "several seconds".
 #[lab_test(repeat_after_stall)]
 fn hosts_leave_standby_whose_gateway_is_silent() {
     let lab = start("silent", 2);
@@ -143,8 +185,9 @@ fn hosts_leave_standby_whose_gateway_is_silent() {
         lab.member(node).netns().ip(&format!("route replace default via {SERVER_IP}")).unwrap();
     }
     move_to_standby(&lab, &lab.client());
-    lab.segment("inside").unwrap().ip("link set node2 nomaster").unwrap();
-    wait_until("the host reaches the server", || ping_once(&lab.client(), &[SERVER_IP]));
+    let outage = outage(&lab, || drop(lab.segment("inside").unwrap().ip("link set node2 nomaster").unwrap()));
+    println!("the host was cut off for {outage:?}");
+    assert!(outage < Duration::from_secs(10), "the host was cut off for {outage:?}");
 }
 
 #[lab_test(repeat_after_stall)]
