@@ -40,15 +40,16 @@ active_nodes() {
     on "$1" tidegate group list -o json | sed -n 's/.*"holder": "\(.*\)".*/\1/p' | xargs
 }
 
-# Exit code 5 means that a guarantee was violated. Codes 1 and 4 are inconclusive on a busy machine, so retry those.
+# Runs a drill, and repeats it once if it was inconclusive because it measured a stall of the machine.
 run_drill() {
-    local attempt result
-    for attempt in 1 2 3 4 5; do
-        result=0
-        "$@" || result=$?
-        [ "$result" = 1 ] || [ "$result" = 4 ] || break
-        sleep "$attempt"
-    done
+    local output stall result=0
+    output=$("$@" 2>&1) || result=$?
+    if [ "$result" = 1 ] && stall=$(grep -m 1 -oE 'traffic probe stalled for [0-9]+ ms' <<<"$output"); then
+        echo "repeated a drill of the Compose test after a stall of ${stall#*for }" | tee -a "${TEST_REPEATS:-/dev/null}"
+        "$@"
+        return
+    fi
+    echo "$output"
     return "$result"
 }
 
