@@ -35,7 +35,8 @@ KERNEL_IS_OLD := $(shell printf '6.6\n%s\n' "$$(uname -r)" | sort -CV || echo ye
 SKIP_JUMBO := $(if $(KERNEL_IS_OLD),--skip jumbo::)
 # Most tests wait for timers, so more threads than CPUs finish sooner.
 WAITING_TEST_THREADS := 8
-LAB_THREADS ?= 4
+# Large labs wait for each other: see cluster-tests/tests/common/admission.rs.
+LAB_THREADS ?= 8
 # The targets select tests by module: see docs/internals/testing.md#where-a-test-belongs.
 PARALLEL_LAB_TEST = $(TEST) --test lab -- --test-threads=$(LAB_THREADS) $(SKIP_JUMBO)
 SERIAL_LAB_TEST = $(TEST) --test serial $(1) -- --test-threads=1
@@ -52,7 +53,8 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test bench lint rustdoc \
-  lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test
+  lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test \
+  clear-test-times lab-programs test-programs test-parallel-rest test-serial-rest
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -61,7 +63,7 @@ demo: check-machine-demo quick-build ## demonstrate policy, failover and aggress
 	@$(INSTALL) $(DEMO_PACKAGES)
 	$(SUDO) target/debug/tidegate-lab demo
 
-build: setup-build ## build both binaries in target/release
+build: setup-rust ## build both binaries in target/release
 	$(BUILD) --release
 
 check: setup-rust setup-python ## run the quick checks: formatting, Clippy and all tests that do not need root
@@ -70,7 +72,7 @@ check: setup-rust setup-python ## run the quick checks: formatting, Clippy and a
 
 # cluster-tests/run-test.sh counts the test programs in this file to report progress.
 test-crates test-features: export TEST_PROGRESS = $(if $(filter test,$(MAKECMDGOALS)),$(CURDIR)/target/test-progress)
-test: check-machine-test test-build test-crates test-features ## run the unit tests, the simulations, and real traffic for each feature
+test: check-machine-test clear-test-times test-build test-crates test-features ## run the unit tests, the simulations, and real traffic for each feature
 	@$(LIST_REPEATS)
 	@echo "all tests passed; \`make test-rest\` runs the longer tests"
 
@@ -112,8 +114,8 @@ test-release: check-machine-test build test test-rest test-slow ## run `make tes
 test-all: test test-rest test-slow ## run `make test`, `make test-rest`, `make test-slow` and the tests of the lab itself
 	$(TEST) --test lab --test serial -- --test-threads=1 lab_itself::
 
-test-summary: ## list the slowest tests and every repeat since the last `make test` began
-	@echo "the slowest tests in target/test-times, in seconds:"; sort -rn "$(TEST_TIMES)" | sed -n 1,10p
+test-summary: ## list the times of the phases, modules and slowest tests, and every repeat, of the last `make test` or CI run
+	@cluster-tests/test-summary.sh
 	@$(LIST_REPEATS)
 
 test-browser: PACKAGES += chromium
@@ -121,7 +123,7 @@ test-browser: setup-build ## test the HTML drill report in Chromium
 	$(TEST) --test report_in_a_browser -- --ignored
 
 test-deb: PACKAGES += debootstrap systemd-container
-test-deb: deb ## install, run, remove and purge the package in a systemd container
+test-deb: setup-build deb ## install, run, remove and purge the package in a systemd container
 	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_*.deb
 
 upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
@@ -149,7 +151,7 @@ drill: setup build ## run every drill with traffic, on ECMP nodes and then on a 
 	$(SUDO) target/release/tidegate-lab drill --ecmp
 	$(SUDO) target/release/tidegate-lab drill
 
-drill-controls: build ## run the drills with faults that exceed their guarantees; every drill must fail
+drill-controls: setup-build build ## run the drills with faults that exceed their guarantees; every drill must fail
 	$(SUDO) target/release/tidegate-lab drill --controls
 
 MINUTES ?= 30
@@ -171,7 +173,7 @@ soak: build test-all test-browser ## run the long version of every test on the r
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
 vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
-vm-test: build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
+vm-test: setup-build build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip linux_6_3::
@@ -182,25 +184,27 @@ fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect th
 
 # The benchmarks also need the programs that Tidegate is compared with.
 bench: PACKAGES += $(BENCH_PACKAGES)
-bench: build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=NAME selects one
+bench: setup-build build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=NAME selects one
 	$(SUDO) target/release/tidegate-lab bench $(addprefix --only ,$(ONLY))
 
 ##@ Building and maintenance
 
 setup: setup-build setup-python ## install everything that the build and the tests need
-	@SUDO="$(SUDO)" cluster-tests/setup-tools.sh
+	@cluster-tests/setup-tools.sh
 
 quick-build: setup-rust ## build both binaries in target/debug, for the demo and the tests
 	$(BUILD)
 
 test-build: setup-build setup-python ## compile everything that `make test` runs
-	@mkdir -p target; rm -f "$(TEST_TIMES)" "$(TEST_REPEATS)"; began=$$(date +%s); set -o pipefail; \
+	@mkdir -p target; began=$$(date +%s); set -o pipefail; \
 	$(BUILD) && \
 	$(TEST) --no-run $(ROOTLESS_TESTS) --test lab --test serial 2>&1 | tee target/test-build.log && \
 	echo "$$began $$(grep -c '^ *Executable ' target/test-build.log)" >target/test-progress
 	$(CHECK_SELECTION) test
 
-deb: build ## build a Debian package in target/debian
+deb: setup-rust ## build a Debian package in target/debian
+	@$(INSTALL) dpkg-dev xz-utils
+	$(CARGO) build $(WORKSPACE) --bin tidegate --release
 	@$(CARGO) deb --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deb
 	@mkdir -p target/completions
 	@for s in bash fish zsh; do target/release/tidegate completions $$s >target/completions/tidegate.$$s || exit; done
@@ -215,7 +219,7 @@ snapshots: setup ## regenerate the reference pages, and add new commands, keys, 
 rustdoc: setup-rust ## build the Rust documentation in target/doc, with private items and with warnings denied
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --locked --workspace --no-deps --document-private-items --keep-going
 
-advisories: setup-build ## check the dependencies for security advisories (.ci/weekly runs this)
+advisories: setup-rust ## check the dependencies for security advisories (.ci/weekly runs this)
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(QUICKLY_BUILT) $(CARGO) install --locked --quiet cargo-deny
 	$(CARGO) deny --locked check advisories
 
@@ -254,10 +258,19 @@ GET_PROMETHEUS := apt-get -o APT::Sandbox::User=root -qq download prometheus
 # Extract only promtool, because installing Debian's package would start a server.
 target/promtool:
 	@mkdir -p target/prometheus
-	@cd target/prometheus && { $(GET_PROMETHEUS) || { $(SUDO) apt-get update -qq && $(GET_PROMETHEUS); }; } \
+	@cd target/prometheus && { $(GET_PROMETHEUS) || { $(CURDIR)/cluster-tests/apt-get.sh update -qq && $(GET_PROMETHEUS); }; } \
 	  || { echo "promtool is missing: install it, or set PROMTOOL to its path" >&2; exit 1; }
 	@dpkg-deb --fsys-tarfile target/prometheus/prometheus_*.deb | tar -xO ./usr/bin/promtool >target/prometheus/promtool
 	@chmod 755 target/prometheus/promtool && mv target/prometheus/promtool $@ && rm -r target/prometheus
+
+clear-test-times:
+	@rm -f "$(TEST_TIMES)" "$(TEST_REPEATS)" target/test-phases
+
+lab-programs: setup-rust
+	$(CARGO_TESTS) --no-run --test lab
+
+test-programs: setup-rust
+	$(CARGO_TESTS) --no-run --tests
 
 test-crates: setup-build setup-python
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
@@ -270,8 +283,12 @@ test-features: setup-build quick-build
 	$(PARALLEL_LAB_TEST) smoke::
 	$(SERIAL_LAB_TEST) smoke::
 
-test-lab-rest: setup quick-build
+test-lab-rest: test-parallel-rest test-serial-rest
+
+test-parallel-rest: setup quick-build
 	$(PARALLEL_LAB_TEST) --skip smoke:: --skip lab_itself::
+
+test-serial-rest: setup quick-build
 	$(call SERIAL_LAB_TEST,--test corrupted_fields) --skip smoke:: --skip slow:: --skip lab_itself::
 
 lint-quick: setup-rust

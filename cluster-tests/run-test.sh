@@ -16,6 +16,7 @@ fi
 as_root=()
 [ "$(id -u)" = 0 ] || as_root=(sudo -E env "PATH=$PATH")
 [ -n "${TEST_TIMES:-}" ] || exec "${as_root[@]}" "$@"
+touch "$TEST_TIMES"
 
 # The standard harness reports times only as an unstable option. The other programs run one test at a time, so the time
 # since the previous result serves instead.

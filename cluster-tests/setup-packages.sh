@@ -10,6 +10,7 @@ provided_by() {
     libbpf-dev | libelf-dev) echo "${1%-dev}.pc" ;;
     zlib1g-dev) echo zlib.pc ;;
     dnsmasq-base) echo dnsmasq ;;
+    dpkg-dev) echo dpkg-shlibdeps ;;
     e2fsprogs) echo mkfs.ext4 ;;
     etcd-server) echo etcd ;;
     iproute2) echo ip ;;
@@ -52,12 +53,11 @@ for package; do
     [ "$(dpkg-query -W -f='${Status}' "$package" 2>/dev/null)" = "install ok installed" ] || missing+=("$package")
 done
 [ ${#missing[@]} = 0 ] && exit
-as_root=()
-[ "$(id -u)" = 0 ] || as_root=(sudo)
-if ! "${as_root[@]}" true 2>/dev/null; then
+if [ "$(id -u)" != 0 ] && ! sudo true 2>/dev/null; then
     echo "packages are missing, and this user may not use sudo; as root, run: apt install ${missing[*]}" >&2
     exit 1
 fi
 echo "installing: ${missing[*]}"
-"${as_root[@]}" apt-get update -qq
-"${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+apt_get=$(dirname "$0")/apt-get.sh
+"$apt_get" update -qq
+"$apt_get" install -y -qq --no-install-recommends "${missing[@]}"

@@ -4,6 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 tools=$PWD/target/tools
+apt_get=$PWD/cluster-tests/apt-get.sh
 if ! command -v apt-get >/dev/null; then
     echo "this system has no apt, so the tests that need Debian's builds of other programs will fail"
     exit 0
@@ -20,7 +21,7 @@ unpack() {
         cd "$directory"
         download="apt-get -o APT::Sandbox::User=root -qq download"
         # The package lists may be missing or out of date.
-        $download "$@" || { ${SUDO:-} apt-get update -qq && $download "$@"; }
+        $download "$@" || { "$apt_get" update -qq && $download "$@"; }
         for package in *.deb; do dpkg-deb -x "$package" new; done
         rm ./*.deb
         mv new root

@@ -31,10 +31,8 @@ sources() {
 }
 
 make_debian() {
-    if ! command -v debootstrap >/dev/null; then
-        { $SUDO apt-get update -qq && $SUDO apt-get install -y -qq --no-install-recommends debootstrap; } >/dev/null ||
-            fail "debootstrap is missing and cannot be installed: install it, then run this again"
-    fi
+    command -v debootstrap >/dev/null || "$(dirname "$0")/../cluster-tests/setup-packages.sh" debootstrap ||
+        fail "debootstrap is missing and cannot be installed: install it, then run this again"
     local tree=$work/debian mirror
     mirror=$(sources | awk '$3 == "bookworm" { print $2; exit }')
     $SUDO debootstrap --variant=minbase bookworm "$tree" "${mirror:-http://deb.debian.org/debian}" >"$work/log" 2>&1 ||

@@ -11,11 +11,15 @@ jobs:
   test:
     runs-on: ubuntu-latest
     container:
-      image: rust:bookworm
+      image: rust:1.95.0-bookworm
       options: --privileged --init
+    env:
+      # Overrides rust-toolchain.toml, which selects the newest stable release.
+      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
+      - run: rustup component add clippy rustfmt
       - run: .ci/${{ github.event_name == 'schedule' && 'weekly' || 'run' }}

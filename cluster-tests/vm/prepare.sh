@@ -24,8 +24,8 @@ prepare_qemu() {
   [[ $(qemu-system-x86_64 -device help 2>/dev/null) != *'"igb"'* ]] || return 0
   say "installing QEMU from bookworm-backports"
   use_suites bookworm bookworm-backports
-  DEBIAN_FRONTEND=noninteractive apt-get "${apt[@]}" -y -qq install --no-install-recommends \
-    -t bookworm-backports qemu-system-x86 >/dev/null
+  "$(dirname "${BASH_SOURCE[0]}")/../apt-get.sh" "${apt[@]}" -y -qq install --no-install-recommends \
+    -t bookworm-backports qemu-system-x86
 }
 
 # Builds the root file system, $cache/root.img.

@@ -4,6 +4,7 @@
 #![allow(unreachable_pub, reason = "shared by several test crates")]
 #![allow(clippy::disallowed_methods, reason = "end-to-end tests live in real time")]
 
+mod admission;
 pub mod background_traffic;
 pub mod client_ca;
 pub mod cluster;
@@ -38,6 +39,8 @@ use tidegate_lab::lab::{Forwarder, Lab, LabSpec};
 use tidegate_lab::sys::{Netns, StopFlag, find_binary};
 use tidegate_lab::traffic::{ChurnSpec, EchoStreams, NumberedFlow, probe_udp_flows, snmp_value};
 
+use admission::Admission;
+
 /// Default timeout for an expected event. It only guards against a hang, and is long because a busy machine
 /// can stall a process for seconds.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,6 +60,7 @@ pub struct TestLab {
     /// `None` only during drop.
     lab: Option<Lab>,
     is_shared: bool,
+    _admission: Admission,
 }
 
 /// Builds a lab for one test. The name includes the PID, so concurrent test runs do not collide.
@@ -70,8 +74,14 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
     if spec.no_fastpath_reason.is_none() && !spec.uses_tc && !kernel_reports_xdp_features() {
         spec.extra_node_config += "\n[express]\nmode = \"on\"\n";
     }
+    if spec.nodes > 1 {
+        // The next test of a single node may be minutes away, and idle labs use CPU time meanwhile.
+        let idle_labs = std::mem::take(&mut *IDLE_LABS.lock().unwrap());
+        drop(idle_labs);
+    }
+    let _admission = Admission::wait(spec.nodes + u32::from(spec.witness));
     match Lab::up(spec, &StopFlag::default(), |_| ()) {
-        Ok(lab) => TestLab { lab: Some(lab), is_shared: false },
+        Ok(lab) => TestLab { lab: Some(lab), is_shared: false, _admission },
         Err(error) => {
             wait_if_interrupted();
             panic!("cannot make the lab for {test_name}: {error}")
@@ -107,7 +117,7 @@ static IDLE_LABS: Mutex<Vec<Lab>> = Mutex::new(Vec::new());
 pub fn shared_lab(policy: &str) -> TestLab {
     let idle = IDLE_LABS.lock().unwrap().pop();
     let mut lab = match idle {
-        Some(lab) => TestLab { lab: Some(lab), is_shared: true },
+        Some(lab) => TestLab { lab: Some(lab), is_shared: true, _admission: Admission::wait(1) },
         None => {
             remove_labs_on_exit();
             start_lab("shared", |_| ())

@@ -1,6 +1,7 @@
 //! Tests the checks that `make` runs before it compiles, and the choice of binaries for labs and benchmarks.
 
 use std::os::unix::fs::symlink;
+use std::path::Path;
 use std::process::{Command, Output};
 
 use tidegate_lab::lab::DEFAULT_POLICY;
@@ -54,6 +55,50 @@ fn setup_without_apt_checks_for_programs() {
     symlink("/usr/bin/true", path.path().join("protoc")).unwrap();
     let with = setup();
     assert!(with.status.success() && String::from_utf8_lossy(&with.stdout).contains("protoc"), "{with:?}");
+}
+
+/// Writes an executable shell script.
+fn write_script(path: &Path, body: &str) {
+    // A descriptor of this process could leak into another test's child, and make the script busy.
+    let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#;
+    assert!(Command::new("sh").args(["-c", write]).arg(path).arg(body).status().unwrap().success());
+}
+
+/// Returns a command that finds its programs in `directory` first.
+fn command_with_programs(script: &str, directory: &Path) -> Command {
+    let mut command = Command::new(format!("{}/{script}", env!("CARGO_MANIFEST_DIR")));
+    command.env("PATH", format!("{}:{}", directory.display(), std::env::var("PATH").unwrap()));
+    command
+}
+
+/// Fails if setup gives up on a locked apt, or keeps trying after any other error.
+#[root_test]
+fn setup_waits_only_for_apt_lock() {
+    for (error, succeeds) in
+        [("Could not get lock /var/lib/apt/lists/lock", true), ("No such package", false)]
+    {
+        let programs = tempfile::tempdir().unwrap();
+        let fail_once =
+            format!(r#"[ -e "$0.ran" ] && exit; touch "$0.ran"; echo "E: {error}" >&2; exit 100"#);
+        write_script(&programs.path().join("apt-get"), &fail_once);
+        let output = command_with_programs("apt-get.sh", programs.path()).arg("update").output().unwrap();
+        assert_eq!((output.status.success(), stderr(&output).contains(error)), (succeeds, !succeeds));
+    }
+}
+
+/// Fails if a newer compiler's lints stop a build, if the tested one's do not, or if CI uses another version.
+#[test]
+fn warnings_are_denied_only_on_tested_rust() {
+    let (programs, tested) = (tempfile::tempdir().unwrap(), env!("CARGO_PKG_RUST_VERSION"));
+    write_script(&programs.path().join("clippy-driver"), r#"echo "$@""#);
+    for (version, expected) in [(tested, "--deny warnings\n"), ("1.999", "--cap-lints warn\n")] {
+        write_script(&programs.path().join("rustc"), &format!("echo rustc {version}.0"));
+        let mut wrapper = command_with_programs("../.ci/clippy-as-rustc", programs.path());
+        let output = wrapper.arg("rustc").env("CARGO_PKG_RUST_VERSION", tested).output().unwrap();
+        assert!(output.stdout.ends_with(expected.as_bytes()), "{version}: {output:?}");
+    }
+    assert!(include_str!("../../../README.md").contains(&format!("Rust {tested}")));
+    assert!(include_str!("../../../.github/workflows/ci.yml").contains(&format!("TOOLCHAIN: {tested}.")));
 }
 
 /// Fails if the runner starts a program twice, hides its failure or its death, or loses the time of a test.
