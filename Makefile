@@ -258,7 +258,7 @@ GET_PROMETHEUS := apt-get -o APT::Sandbox::User=root -qq download prometheus
 # Extract only promtool, because installing Debian's package would start a server.
 target/promtool:
 	@mkdir -p target/prometheus
-	@cd target/prometheus && { $(GET_PROMETHEUS) || { $(CURDIR)/cluster-tests/apt-get.sh update -qq && $(GET_PROMETHEUS); }; } \
+	@cd target/prometheus && { $(GET_PROMETHEUS) || { ../../cluster-tests/apt-get.sh update -qq && $(GET_PROMETHEUS); }; } \
 	  || { echo "promtool is missing: install it, or set PROMTOOL to its path" >&2; exit 1; }
 	@dpkg-deb --fsys-tarfile target/prometheus/prometheus_*.deb | tar -xO ./usr/bin/promtool >target/prometheus/promtool
 	@chmod 755 target/prometheus/promtool && mv target/prometheus/promtool $@ && rm -r target/prometheus

@@ -25,11 +25,12 @@ start_units fw1
 start_daemon fw1
 for _ in 1 2; do
   await "status names the interface" status_has fw1 "interface wan does not exist"
-  plug fw1 wan outside
+  # The service may take the interface at once, so only the service can set it up.
+  add_interface fw1 wan outside
   await "the service takes the interface" is_online
   on switch ip link delete fw1-wan
 done
-plug fw1 wan outside
+add_interface fw1 wan outside
 await "the host is online" is_online
 ok "an interface named wan may appear late, and return"
 

@@ -44,9 +44,13 @@ status_has() { [[ $(tg "$1" status) = *"$2"* ]]; }
 service_pids() { ip netns pids "$lab-service-$1"; }
 is_stopped() { [ -z "$(service_pids "$1")" ]; }
 
-plug() { # MACHINE INTERFACE SWITCH [ADDRESS]
+add_interface() { # MACHINE INTERFACE SWITCH
   on switch ip link add "$1-$2" master "$3" up type veth peer name "$2" netns "$lab-$1"
   on switch ethtool -K "$1-$2" gro on tx off >/dev/null
+}
+
+plug() { # MACHINE INTERFACE SWITCH [ADDRESS]
+  add_interface "$1" "$2" "$3"
   on "$1" ip link set "$2" up
   [ -z "${4:-}" ] || on "$1" ip address add "$4" dev "$2"
 }

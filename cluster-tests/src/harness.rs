@@ -1,5 +1,6 @@
 //! Runs the body of a `#[lab_test]`, and decides whether a machine stall excuses its failure.
 
+use std::cell::RefCell;
 use std::fs::File;
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -9,16 +10,33 @@ use std::time::Duration;
 use crate::lab::{DEFAULT_POLICY, RAISE_PRIORITY_SCRIPT};
 use crate::sys::find_binary;
 
+thread_local! {
+    /// The stall monitor of the test that runs on this thread.
+    static MONITOR: RefCell<Option<Child>> = const { RefCell::new(None) };
+}
+
 /// Runs a test, and panics if it fails. With `may_repeat`, a failure during a stall beyond the labs' failure timeout
 /// is followed by one more attempt, and is recorded in the file that `TEST_REPEATS` names.
 pub fn run_lab_test(test: fn(), may_repeat: bool) {
     let measure = |attempt: &mut dyn FnMut()| {
-        let monitor = start_monitor();
+        MONITOR.set(Some(start_monitor()));
         attempt();
-        let report = monitor.wait_with_output().expect("the monitor is a child of this process").stdout;
-        Duration::from_millis(String::from_utf8_lossy(&report).trim().parse().unwrap_or(0))
+        stop_monitor().unwrap_or_default()
     };
     run_attempts(&test, may_repeat, &measure, &record_repeat);
+}
+
+/// Discards the stalls that this thread's test has seen so far, because they cannot have harmed it.
+pub fn forget_stalls() {
+    if stop_monitor().is_some() {
+        MONITOR.set(Some(start_monitor()));
+    }
+}
+
+/// Returns the longest stall, or `None` if this thread has no monitor.
+fn stop_monitor() -> Option<Duration> {
+    let report = MONITOR.take()?.wait_with_output().expect("the monitor is a child of this process").stdout;
+    Some(Duration::from_millis(String::from_utf8_lossy(&report).trim().parse().unwrap_or(0)))
 }
 
 /// `measure` calls its argument, and returns the longest stall in that time.

@@ -45,7 +45,8 @@ run_drill() {
     local output stall result=0
     output=$("$@" 2>&1) || result=$?
     if [ "$result" = 1 ] && stall=$(grep -m 1 -oE 'traffic probe stalled for [0-9]+ ms' <<<"$output"); then
-        echo "repeated a drill of the Compose test after a stall of ${stall#*for }" | tee -a "${TEST_REPEATS:-/dev/null}"
+        echo "repeated a drill of the Compose test after a stall of ${stall#*for }; its first result was:" \
+            "$(grep -m 1 -F "$stall" <<<"$output")" | tee -a "${TEST_REPEATS:-/dev/null}"
         "$@"
         return
     fi

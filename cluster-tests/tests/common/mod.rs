@@ -4,7 +4,7 @@
 #![allow(unreachable_pub, reason = "shared by several test crates")]
 #![allow(clippy::disallowed_methods, reason = "end-to-end tests live in real time")]
 
-mod admission;
+pub mod admission;
 pub mod background_traffic;
 pub mod client_ca;
 pub mod cluster;
@@ -79,7 +79,7 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
         let idle_labs = std::mem::take(&mut *IDLE_LABS.lock().unwrap());
         drop(idle_labs);
     }
-    let _admission = Admission::wait(spec.nodes + u32::from(spec.witness));
+    let _admission = Admission::for_lab(spec.nodes + u32::from(spec.witness));
     match Lab::up(spec, &StopFlag::default(), |_| ()) {
         Ok(lab) => TestLab { lab: Some(lab), is_shared: false, _admission },
         Err(error) => {
@@ -117,7 +117,7 @@ static IDLE_LABS: Mutex<Vec<Lab>> = Mutex::new(Vec::new());
 pub fn shared_lab(policy: &str) -> TestLab {
     let idle = IDLE_LABS.lock().unwrap().pop();
     let mut lab = match idle {
-        Some(lab) => TestLab { lab: Some(lab), is_shared: true, _admission: Admission::wait(1) },
+        Some(lab) => TestLab { lab: Some(lab), is_shared: true, _admission: Admission::for_lab(1) },
         None => {
             remove_labs_on_exit();
             start_lab("shared", |_| ())

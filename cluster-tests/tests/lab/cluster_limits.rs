@@ -8,6 +8,7 @@ use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::WAIT_TIMEOUT;
+use crate::common::admission::{Admission, HEAVY_LOAD};
 use crate::common::cluster::{
     apply_policy, cluster_view, numbered_policy, sha256, start_cluster, wait_members_converged,
 };
@@ -61,6 +62,7 @@ fn policy_with_overlapping_sets() -> String {
 /// force a restart.
 #[lab_test]
 fn policy_limits_reject_excess_and_reclaim_ids() {
+    let _admission = Admission::for_load(HEAVY_LOAD / 2);
     let lab = start_cluster("limits", 2, false, |_| ());
     let address = lab.server_v4(7000);
     let _echo = TcpEcho::start(&lab.server(), address).unwrap();

@@ -3,6 +3,7 @@
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use crate::common::admission::{Admission, HEAVY_LOAD};
 use crate::common::{now, send_sigint, wait_until};
 
 /// Returns the command that `make demo` runs.
@@ -31,6 +32,7 @@ fn existing_artifacts(pid: u32) -> Vec<std::path::PathBuf> {
 /// anything behind. On an idle machine it takes about 30 s.
 #[lab_test]
 fn demo_passes_and_cleans_up() {
+    let _admission = Admission::for_load(HEAVY_LOAD);
     let start = now();
     let demo = demo_command().spawn().unwrap();
     let pid = demo.id();
@@ -59,6 +61,7 @@ fn demo_passes_and_cleans_up() {
 /// Fails if Ctrl-C leaves the lab or the download file behind.
 #[lab_test]
 fn interrupted_demo_cleans_up() {
+    let _admission = Admission::for_load(HEAVY_LOAD);
     let mut demo = demo_command().spawn().unwrap();
     let pid = demo.id();
     wait_until("the demo is under way", || existing_artifacts(pid).len() == 6);

@@ -168,7 +168,8 @@ fn failing_notify_command_moves_group_only_on_request() {
     wait_in_sync(&lab);
     make_active(&lab, 2);
     std::fs::write(&fault, "token expired").unwrap();
-    make_active(&lab, 1);
+    // Node 1 is active for only a second, which `make_active` could miss.
+    wait_until("the switchover to node1 succeeds", || monitored.switch_over(monitored).is_ok());
     assert!(wait_condition(unmonitored, "notify_failed").contains("token expired"));
     assert!(wait_condition(monitored, "service_failed").contains("token expired"));
     assert_eq!(active_node(monitored), Some(2));

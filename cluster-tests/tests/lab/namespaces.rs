@@ -3,7 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::common::admission::{Admission, HEAVY_LOAD};
+
 fn assert_script_passes(name: &str, arguments: &[&str]) {
+    let _admission = Admission::for_load(HEAVY_LOAD);
     let binary = tidegate_lab::sys::find_binary("tidegate", "TIDEGATE_BIN").unwrap();
     let output = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("namespaces").join(name))
         .args(arguments)
