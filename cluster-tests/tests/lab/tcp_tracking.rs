@@ -11,7 +11,7 @@ use tidegate_lab::traffic::{HttpServer, fetch, run_churn, write_random_file};
 use crate::common::raw::{RawSegment, ipv4_addresses, ipv6_addresses, open_raw_endpoints};
 use crate::common::tcp::SegmentSender::{Client, Server};
 use crate::common::tcp::{ADVERTISED_WINDOW, CLIENT_ISN, SERVER_ISN, ScriptedConnection, reload_policy};
-use crate::common::{WAIT_TIMEOUT, shared_lab, sleep, start_lab};
+use crate::common::{TestLab, WAIT_TIMEOUT, shared_lab, sleep, start_lab};
 
 /// The client's and the server's next sequence numbers after the handshake.
 const CLIENT_NXT: u32 = CLIENT_ISN + 1;
@@ -282,9 +282,23 @@ fn j8_mss_is_clamped() {
 /// transfer, and allowing no late segments would drop retransmissions.
 #[lab_test]
 fn j7_lossy_connections_pass_window_checks() {
+    let reason =
+        "the fast path can overtake queued segments by two windows, and the engine must then drop them";
+    let lab = start_lab("j7real", |spec| spec.no_fastpath_reason = Some(reason));
+    check_lossy_connections(&lab);
+    assert_eq!(lab.drop_count("tcp_out_of_window").unwrap(), 0);
+}
+
+/// Fails if a lossy transfer stalls because the engine and the fast path disagree about its window.
+#[lab_test]
+fn j7_lossy_connections_complete_on_fast_path() {
+    check_lossy_connections(&start_lab("j7fast", |_| ()));
+}
+
+/// Runs short connections, a download and a refused connection between hosts that lose 3 % of their packets.
+fn check_lossy_connections(lab: &TestLab) {
     const BYTES: u64 = 60_000_000;
-    let lab = start_lab("j7real", |_| ());
-    reload_policy(&lab, DEFAULT_POLICY, "[tcp]\nrst_sequence_check = true");
+    reload_policy(lab, DEFAULT_POLICY, "[tcp]\nrst_sequence_check = true");
     let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     let expected_hash = write_random_file(&file, BYTES, 9).unwrap();
     for host in [lab.client(), lab.server()] {
@@ -315,9 +329,7 @@ fn j7_lossy_connections_pass_window_checks() {
         let refused = lab.client().run(|| std::net::TcpStream::connect_timeout(&closed_port, WAIT_TIMEOUT));
         assert_eq!(refused.unwrap().unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
     }
-    for reason in ["tcp_out_of_window", "tcp_rst_out_of_window"] {
-        assert_eq!(lab.drop_count(reason).unwrap(), 0, "{reason}");
-    }
+    assert_eq!(lab.drop_count("tcp_rst_out_of_window").unwrap(), 0);
 }
 
 mod smoke {
