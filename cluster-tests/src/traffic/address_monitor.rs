@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use etherparse::{LaxNetSlice, LaxSlicedPacket, PacketBuilder, TransportSlice};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags};
 
-use super::{PacketSocket, TrafficThreads};
+use super::{PacketSocket, TrafficThreads, wait_for_sockets};
 use crate::LabError;
 use crate::sys::Netns;
 
@@ -182,9 +182,8 @@ fn monitor_loop(
             let _ =
                 probes.broadcast.iter().chain(unicast_probes.next()).try_for_each(|probe| socket.send(probe));
         }
-        let wait = PollTimeout::try_from(due.saturating_duration_since(now)).unwrap_or(PollTimeout::ZERO);
-        // The poll result is not needed, because the receive below does not block.
-        let _ = poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], wait);
+        let wait = due.saturating_duration_since(now);
+        wait_for_sockets(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], wait);
         while let Ok(Some(length)) = socket.try_receive(&mut buffer) {
             lock(observations).record_frame(&buffer[..length], Instant::now());
         }

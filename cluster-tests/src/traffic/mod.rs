@@ -39,6 +39,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nix::poll::{PollFd, ppoll};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::LabError;
@@ -83,6 +84,13 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(4096)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())
+}
+
+/// Waits until a socket is ready or `timeout` has passed. `poll` would round the timeout down to milliseconds, and a
+/// caller with a deadline would then spin for the remainder.
+fn wait_for_sockets(sockets: &mut [PollFd<'_>], timeout: Duration) {
+    // After an error, no socket is marked as ready.
+    let _ = ppoll(sockets, Some(timeout.into()), None);
 }
 
 /// A set of threads in network namespaces, stopped and joined on drop. Each thread checks the stop flag at

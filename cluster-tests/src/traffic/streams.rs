@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags};
 
-use super::{Destination, TrafficThreads, listen};
+use super::{Destination, TrafficThreads, listen, wait_for_sockets};
 use crate::LabError;
 use crate::sys::Netns;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that a connection writes at a time. Occasionally they span more than one segment.
-const BLOCK_BYTES: u64 = 1_000;
+const BLOCK_BYTES: usize = 1_000;
 /// A connection pauses while more than this many bytes have not been echoed.
-const MAX_UNECHOED_BYTES: u64 = 16_000;
+const MAX_UNECHOED_BYTES: usize = 16_000;
 /// Interval at which the threads check the stop flag.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -46,6 +46,8 @@ struct EchoStream {
     index: usize,
     sent_bytes: u64,
     verified_bytes: u64,
+    /// The bytes that were sent and have not been echoed.
+    unechoed: Vec<u8>,
     next_send_at: Instant,
     last_reply_at: Instant,
     longest_gap: Duration,
@@ -87,6 +89,7 @@ impl EchoStreams {
                         index,
                         sent_bytes: 0,
                         verified_bytes: 0,
+                        unechoed: Vec::new(),
                         next_send_at,
                         last_reply_at: start,
                         longest_gap: Duration::ZERO,
@@ -169,12 +172,17 @@ fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-/// Returns the byte at offset `offset` of connection `index`. The pattern is different for every connection and
+/// Returns the block that connection `index` sends at `offset`. The pattern is different for every connection and
 /// offset.
-fn pattern_byte(index: usize, offset: u64) -> u8 {
-    let z = (offset ^ (index as u64) << 48).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let z = (z ^ (z >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    (z >> 56) as u8
+fn pattern_block(index: usize, offset: u64) -> [u8; BLOCK_BYTES] {
+    let mut block = [0; BLOCK_BYTES];
+    let mut position = offset ^ (index as u64) << 48;
+    for word in block.as_chunks_mut().0 {
+        position += 8;
+        let z = position.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        *word = (z ^ (z >> 29)).wrapping_mul(0xbf58_476d_1ce4_e5b9).to_le_bytes();
+    }
+    block
 }
 
 fn client_loop(
@@ -189,13 +197,15 @@ fn client_loop(
             streams.iter().map(|stream| PollFd::new(stream.socket.as_fd(), PollFlags::POLLIN)).collect();
         let next = streams.iter().map(|stream| stream.next_send_at).min();
         let wait = next.map_or(Duration::ZERO, |due| due.saturating_duration_since(Instant::now()));
-        let wait = PollTimeout::try_from(wait.min(STOP_CHECK_INTERVAL)).unwrap_or(PollTimeout::ZERO);
-        // Readiness is checked per socket below.
-        let _ = poll(&mut poll_fds, wait);
+        wait_for_sockets(&mut poll_fds, wait.min(STOP_CHECK_INTERVAL));
         let is_ready: Vec<_> = poll_fds.iter().map(|poll_fd| poll_fd.any().unwrap_or(true)).collect();
-        let mut readable = is_ready.into_iter();
+        let (mut readable, now) = (is_ready.into_iter(), Instant::now());
         streams.retain_mut(|stream| {
-            let result = stream.step(readable.next().unwrap_or(true), interval, &mut buffer);
+            let is_readable = readable.next().unwrap_or(true);
+            if !is_readable && now < stream.next_send_at {
+                return true;
+            }
+            let result = stream.step(is_readable, interval, &mut buffer);
             let mut stats = lock(stats);
             let entry = &mut stats[stream.index];
             (entry.sent_bytes, entry.verified_bytes, entry.longest_gap) =
@@ -219,14 +229,15 @@ impl EchoStream {
             return Ok(());
         }
         self.next_send_at = (self.next_send_at + interval).max(now);
-        if self.sent_bytes - self.verified_bytes > MAX_UNECHOED_BYTES {
+        if self.unechoed.len() > MAX_UNECHOED_BYTES {
             return Ok(());
         }
-        let block: Vec<_> = (self.sent_bytes..self.sent_bytes + BLOCK_BYTES)
-            .map(|offset| pattern_byte(self.index, offset))
-            .collect();
+        let block = pattern_block(self.index, self.sent_bytes);
         match self.socket.write(&block) {
-            Ok(length) => self.sent_bytes += length as u64,
+            Ok(length) => {
+                self.unechoed.extend_from_slice(&block[..length]);
+                self.sent_bytes += length as u64;
+            }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => (),
             Err(error) => return Err(error),
         }
@@ -243,14 +254,11 @@ impl EchoStream {
         let now = Instant::now();
         self.longest_gap = self.longest_gap.max(now - self.last_reply_at);
         self.last_reply_at = now;
-        for received in &buffer[..length] {
-            if *received != pattern_byte(self.index, self.verified_bytes)
-                || self.verified_bytes >= self.sent_bytes
-            {
-                return Err(io::Error::other(format!("byte {} is not what was sent", self.verified_bytes)));
-            }
-            self.verified_bytes += 1;
+        if !self.unechoed.starts_with(&buffer[..length]) {
+            return Err(io::Error::other(format!("the next {length} bytes are not what was sent")));
         }
+        self.unechoed.drain(..length);
+        self.verified_bytes += length as u64;
         Ok(())
     }
 }
@@ -265,7 +273,7 @@ fn run_echo_server(listener: &TcpListener, stop: &AtomicBool) {
         let mut poll_fds: Vec<_> =
             peers.iter().map(|(peer, pending)| PollFd::new(peer.as_fd(), poll_flags(pending))).collect();
         poll_fds.push(PollFd::new(listener.as_fd(), PollFlags::POLLIN));
-        let _ = poll(&mut poll_fds, PollTimeout::from(50u8));
+        wait_for_sockets(&mut poll_fds, STOP_CHECK_INTERVAL);
         let mut is_ready =
             poll_fds.iter().map(|poll_fd| poll_fd.any().unwrap_or(true)).collect::<Vec<_>>().into_iter();
         peers.retain_mut(|(peer, pending)| {
@@ -307,11 +315,9 @@ mod tests {
     /// Fails if the pattern could hide a byte that was lost, duplicated or taken from another connection.
     #[test]
     fn pattern_differs_by_stream_and_offset() {
-        let block = |index, from: u64| {
-            (from..from + 64).map(|offset| pattern_byte(index, offset)).collect::<Vec<_>>()
-        };
+        let blocks = (0..20).flat_map(|index| [0, 1_000].map(|offset| pattern_block(index, offset)));
         let mut all: Vec<_> =
-            (0..200).flat_map(|index| (0..50).map(move |offset| block(index, offset))).collect();
+            blocks.flat_map(|block| block.windows(8).map(<[u8]>::to_vec).collect::<Vec<_>>()).collect();
         let count = all.len();
         all.sort();
         all.dedup();

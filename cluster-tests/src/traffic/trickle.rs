@@ -224,7 +224,8 @@ fn receive_loop(clients: &[UdpSocket], counters: &[FlowCounters], stop: &AtomicB
         let mut poll_fds: Vec<_> =
             clients.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)).collect();
         let _ = poll(&mut poll_fds, PollTimeout::from(50u8));
-        for (client, count) in clients.iter().zip(counters) {
+        let flows = clients.iter().zip(counters).zip(&poll_fds);
+        for ((client, count), _) in flows.filter(|(_, poll_fd)| poll_fd.any().unwrap_or(true)) {
             while let Ok(length) = client.recv(&mut buffer) {
                 if length == 8
                     && let Some(number) = buffer.first_chunk::<8>()
