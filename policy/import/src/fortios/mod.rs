@@ -9,6 +9,7 @@
 //! | `zones` | Converts zones and interfaces |
 //! | `admin_access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
+//! | `factory_services` | Defines the services that a file may use without defining them |
 //! | `host_lists` | Groups FQDN addresses, threat feeds and Internet services into address lists |
 //! | `policy`, `read_policies`, `policy_addresses`, `policy_problems` | Resolve each policy |
 //! | `filters` | Closes zones for other configuration that may drop traffic |
@@ -22,6 +23,7 @@ mod admin_access;
 mod commands;
 mod destination_nat;
 mod dos_policies;
+mod factory_services;
 mod filters;
 mod host_lists;
 mod keys;

@@ -3,6 +3,7 @@
 
 use super::super::draft::DraftTimeout;
 use super::super::parse_number;
+use super::factory_services::{SERVICES_WITH_HELPERS, factory_service};
 use super::output::ImportOutput;
 use super::session_ttl::parse_timeout;
 use super::tables::{ConfigEntry, Vdom};
@@ -15,40 +16,6 @@ use tidegate_rules::ConfiguredIdleTimeout;
 use tidegate_rules::addr::{ICMP_QUERY_TYPES, proto};
 
 const UDP_LITE: u8 = 136;
-
-const fn tcp_port_term(port: u16) -> ServiceTerm {
-    ServiceTerm::from_protocol_and_destination_ports(proto::TCP, (port, port))
-}
-
-const fn udp_port_term(port: u16) -> ServiceTerm {
-    ServiceTerm::from_protocol_and_destination_ports(proto::UDP, (port, port))
-}
-
-/// The most common factory default services, used for files that contain only policies. A full backup defines
-/// all services.
-const FACTORY_SERVICES: [(&str, &[ServiceTerm]); 21] = [
-    ("ALL", &[ServiceTerm::ALL]),
-    ("ALL_TCP", &[ServiceTerm::from_protocol_and_destination_ports(proto::TCP, (1, u16::MAX))]),
-    ("ALL_UDP", &[ServiceTerm::from_protocol_and_destination_ports(proto::UDP, (1, u16::MAX))]),
-    ("ALL_ICMP", &[ServiceTerm::from_protocol(proto::ICMP)]),
-    ("ALL_ICMP6", &[ServiceTerm::from_protocol(proto::ICMPV6)]),
-    ("PING", &[ServiceTerm::from_protocol_and_destination_ports(proto::ICMP, (8, 8))]),
-    ("PING6", &[ServiceTerm::from_protocol_and_destination_ports(proto::ICMPV6, (128, 128))]),
-    ("DNS", &[tcp_port_term(53), udp_port_term(53)]),
-    ("FTP", &[tcp_port_term(21)]),
-    ("HTTP", &[tcp_port_term(80)]),
-    ("HTTPS", &[tcp_port_term(443)]),
-    ("IMAP", &[tcp_port_term(143)]),
-    ("IMAPS", &[tcp_port_term(993)]),
-    ("NTP", &[tcp_port_term(123), udp_port_term(123)]),
-    ("POP3", &[tcp_port_term(110)]),
-    ("POP3S", &[tcp_port_term(995)]),
-    ("RDP", &[tcp_port_term(3389)]),
-    ("SMTP", &[tcp_port_term(25)]),
-    ("SMTPS", &[tcp_port_term(465)]),
-    ("SSH", &[tcp_port_term(22)]),
-    ("TELNET", &[tcp_port_term(23)]),
-];
 
 /// A resolved service list, as a lower and an upper bound on the flows that it matches.
 #[derive(Debug, Default)]
@@ -66,7 +33,7 @@ pub(super) struct ServiceResolver<'t> {
     resolved_by_name: BTreeMap<&'t str, ServiceList>,
     /// Ignored settings of the services that are in use.
     ignored_settings: Vec<UnsupportedConstruct>,
-    /// Undefined service names that were resolved from [`FACTORY_SERVICES`].
+    /// Undefined service names that were resolved from [`factory_service`].
     assumed_factory_services: Vec<&'t str>,
 }
 
@@ -153,6 +120,11 @@ impl<'t> ServiceResolver<'t> {
             );
             out.report.remarks.push(message);
         }
+        for name in assumed.into_iter().filter(|name| SERVICES_WITH_HELPERS.contains(name)) {
+            out.report.remarks.push(format!(
+                "Tidegate has no session helper for {name}, so its related connections need their own rule"
+            ));
+        }
     }
 
     fn add_members(
@@ -205,14 +177,14 @@ impl<'t> ServiceResolver<'t> {
         let to_services =
             |terms, timeout| ImportedService::new(name, terms, timeout).into_iter().collect::<Vec<_>>();
         let Some(entry) = self.vdom.entry("firewall service custom", name) else {
-            let Some((_, terms)) = FACTORY_SERVICES.iter().find(|(factory, _)| *factory == name) else {
+            let Some(terms) = factory_service(name) else {
                 return ServiceList::possibly_matching_any_flow(UnsupportedConstruct::new(
                     line,
                     format!("service or service group {name} is not defined in the file"),
                 ));
             };
             self.assumed_factory_services.push(name);
-            let services = to_services(terms.to_vec(), None);
+            let services = to_services(terms, None);
             return ServiceList {
                 certainly_matched_services: services.clone(),
                 possible_matches: services,

@@ -35,6 +35,19 @@ fn policies_are_evaluated_in_order() {
     assert_eq!(parse_valid_policy(&firewall.imported).rules.iter().filter(|rule| !rule.enabled).count(), 2);
 }
 
+/// Fails if a factory service that the file does not define is unknown, or loses one of its ports or ranges.
+#[test]
+fn factory_services_need_no_definition() {
+    let policies = policy_table(&["lan wan all all MYSQL,MS-SQL,X-WINDOWS,IKE,TFTP; accept"]);
+    let firewall = ImportedFirewall::from_tables(&[policies]);
+    firewall.assert_complete();
+    firewall.assert_flows(
+        &["lan wan host client 3306", "lan wan host client 1434", "lan wan host client 6063"],
+        &["lan wan host client 6064", "lan wan host client 500"],
+    );
+    assert!(firewall.imported.general_remarks.iter().any(|it| it.contains("no session helper for TFTP")));
+}
+
 /// Fails if a zone's interfaces become separate zones, or if intrazone traffic ignores the `intrazone`
 /// setting.
 #[test]
