@@ -59,7 +59,16 @@ pub(crate) fn bind_sockets(
     allow_freebind: bool,
 ) -> Result<Vec<UdpSocket>, MemberOpenError> {
     let bind_one = |address: SocketAddr| {
-        let error = |e: std::io::Error| MemberOpenError::Listen { address, message: e.to_string() };
+        let error = |e: std::io::Error| {
+            let message: String = match address {
+                SocketAddr::V6(it) if it.ip().is_unicast_link_local() && it.scope_id() == 0 => {
+                    "link-local addresses are not supported; use a unique local (fd00::/8) or global address"
+                        .to_owned()
+                }
+                _ => e.to_string(),
+            };
+            MemberOpenError::Listen { address, message }
+        };
         let bound =
             if allow_freebind { endpoint::bind_with_freebind(address) } else { endpoint::bind(address) };
         bound.map_err(error)
