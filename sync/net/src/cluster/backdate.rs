@@ -10,9 +10,10 @@ use super::{CertificateRenewalError, certificate, join};
 use crate::member::shared::SharedMemberState;
 use crate::member::tls;
 use crate::pki::{NodeCertificate, TlsCredentials, format_utc};
+use crate::quic::endpoint::QuicEndpoints;
 use crate::quic::frame::MessageKind;
 use crate::quic::hello::sanitize_for_log;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tidegate_sync::cluster::{NodeId, Role};
 use tidegate_sync::codec;
@@ -69,9 +70,11 @@ async fn request_certificate_reissue(
     let members = shared.known_members().into_iter().filter(|(_, m)| m.role == Role::Node);
     let mut errors = Vec::new();
     for (id, address) in members.flat_map(|(id, m)| m.addresses.into_iter().map(move |a| (id, a))) {
-        match request_reissue_from(shared, certificate, address).await {
-            Ok(issued) => return Ok(issued),
-            Err(reason) => errors.push(format!("node {id} at {address}: {reason}")),
+        for source in QuicEndpoints::sources_for(address, &shared.advertised_addresses) {
+            match request_reissue_from(shared, certificate, address, source).await {
+                Ok(issued) => return Ok(issued),
+                Err(reason) => errors.push(format!("node {id} at {address}: {reason}")),
+            }
         }
     }
     Err(format!("the request for a new certificate failed ({})", errors.join("; ")))
@@ -81,17 +84,17 @@ async fn request_reissue_from(
     shared: &Arc<SharedMemberState>,
     certificate: &NodeCertificate,
     address: SocketAddr,
+    source: Option<IpAddr>,
 ) -> Result<NodeCertificate, String> {
-    let endpoints = shared.endpoints.get().ok_or("this node is still starting")?;
+    let endpoint =
+        shared.endpoints.get().ok_or("this node is still starting")?.outbound_for(address, source)?;
     let (config, presented_ca) = tls::join_client_config(shared.tls.load().ca_sha256, &shared.options.clock)?;
     let request: join::UnauthenticatedRequest<'_> = join::UnauthenticatedRequest {
         kind: MessageKind::BackdateRequest,
         body: certificate.der(),
         response_kind: MessageKind::BackdateResponse,
     };
-    let (_, body) =
-        join::call_unauthenticated(endpoints.outbound_for(address)?, address, config, &presented_ca, request)
-            .await?;
+    let (_, body) = join::call_unauthenticated(&endpoint, address, config, &presented_ca, request).await?;
     let response =
         codec::decode::<BackdatedCertificateResponse, { 8 << 10 }>(&body).map_err(|e| e.to_string())?;
     let issued = response.map_err(|reason| sanitize_for_log(&reason, 400))?;

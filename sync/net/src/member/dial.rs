@@ -4,14 +4,14 @@ use super::peer::{LastDialResult, PeerDialState};
 use super::shared::SharedMemberState;
 use super::tls::{self, TlsConfigs};
 use crate::pki;
-use crate::quic::endpoint::{CONNECT_TIMEOUT, CloseCode};
+use crate::quic::endpoint::{CONNECT_TIMEOUT, CloseCode, QuicEndpoints};
 use crate::quic::frame::{self, MessageError, MessageKind};
 use crate::quic::hello::{Hello, HelloRefusal, HelloRefusalCode, HelloResponse};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream};
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -65,20 +65,28 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
         // announce the new one to the cluster only after it has been reached.
         candidates.extend(shared.peers.new_address_from_inbound_connection(peer.id, &candidates));
         let mut errors = Vec::new();
-        let handshake = |address: SocketAddr| async move {
-            (address, connect_to_member(shared, peer.id, settings, address).await)
+        let handshake = |(address, source): (SocketAddr, Option<IpAddr>)| async move {
+            (address, source, connect_to_member(shared, peer.id, settings, address, source).await)
         };
-        let (mut untried, mut handshakes) = (candidates.into_iter(), FuturesUnordered::new());
+        let mut paths: Vec<(SocketAddr, Option<IpAddr>)> = Vec::new();
+        for address in candidates {
+            let sources = QuicEndpoints::sources_for(address, &shared.advertised_addresses);
+            paths.extend(sources.into_iter().map(|source| (address, source)));
+        }
+        let (mut untried, mut handshakes) = (paths.into_iter(), FuturesUnordered::new());
         loop {
             handshakes.extend(untried.next().map(handshake));
             let Ok(finished) = timeout(ADDRESS_HEAD_START, handshakes.next()).await else { continue };
-            let Some((address, connected)) = finished else { break };
+            let Some((address, source, connected)) = finished else { break };
             match async { set_up_connection(connected?, &set_up).await }.await {
                 Ok(established) => {
                     *peer.last_dial() = LastDialResult { address: Some(address), error: None };
                     return established;
                 }
-                Err(error) => errors.push(format!("{address}: {error}")),
+                Err(error) => errors.push(match source {
+                    Some(source) => format!("{address} from {source}: {error}"),
+                    None => format!("{address}: {error}"),
+                }),
             }
         }
         record_dial_failure(peer, shared, settings, errors.join("; "), started_at);
@@ -121,13 +129,14 @@ async fn connect_to_member(
     peer: NodeId,
     settings: &DialSettings,
     address: SocketAddr,
+    source: Option<IpAddr>,
 ) -> Result<Connection, DialError> {
     let endpoints =
         shared.endpoints.get().ok_or_else(|| DialError::Failed("this node is still starting".to_owned()))?;
-    let endpoint = endpoints.outbound_for(address).map_err(DialError::Failed)?;
+    let endpoint = endpoints.outbound_for(address, source).map_err(DialError::Failed)?;
     let config = (settings.select_client_config)(&shared.tls.load()).clone();
     let name = pki::node_dns_name(shared.cluster_id, peer);
-    connect(endpoint, address, config, &name).await.map_err(DialError::Failed)
+    connect(&endpoint, address, config, &name).await.map_err(DialError::Failed)
 }
 
 async fn set_up_connection<T, F: Future<Output = Result<T, DialError>>>(

@@ -1,14 +1,17 @@
 //! QUIC endpoints, their sockets and their transport settings.
 
+use super::source::{better_source, kernel_source};
 use crate::impair::{ImpairedRuntime, SharedImpairment};
 use quinn::{AckFrequencyConfig, Endpoint, EndpointConfig, IdleTimeout, TransportConfig, VarInt};
 use quinn_proto::HashedConnectionIdGenerator;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tidegate_util::lock;
 
 /// The QUIC idle timeout.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -180,12 +183,15 @@ pub(crate) fn is_local_address(address: &SocketAddr) -> bool {
     !bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-/// A node's QUIC endpoints: one per listening address, and one per address family for outbound connections.
-/// The outbound endpoints use the wildcard address, so the kernel's routes select the source address.
+/// A node's QUIC endpoints: one per listening address, and one per source address of outbound connections.
 pub(crate) struct QuicEndpoints {
     listening_endpoints: Vec<Endpoint>,
+    /// These two use the wildcard address, so the kernel's routes select the source address.
     outbound_v4: Option<Endpoint>,
     outbound_v6: Option<Endpoint>,
+    /// An advertised address gets an endpoint when it is first needed as a source.
+    outbound_by_source: Mutex<BTreeMap<IpAddr, Endpoint>>,
+    impairments: Arc<SharedImpairment>,
 }
 
 impl QuicEndpoints {
@@ -210,7 +216,13 @@ impl QuicEndpoints {
             listening_endpoints.push(Endpoint::new(config, Some(server.clone()), socket, runtime.clone())?);
         }
         let (outbound_v4, outbound_v6) = outbound_endpoints(impairments);
-        Ok(QuicEndpoints { listening_endpoints, outbound_v4, outbound_v6 })
+        Ok(QuicEndpoints {
+            listening_endpoints,
+            outbound_v4,
+            outbound_v6,
+            outbound_by_source: Mutex::default(),
+            impairments: impairments.clone(),
+        })
     }
 
     pub(crate) fn listening_endpoints(&self) -> &[Endpoint] {
@@ -224,15 +236,38 @@ impl QuicEndpoints {
         }
     }
 
-    /// Returns the outbound endpoint for the family of `address`.
-    pub(crate) fn outbound_for(&self, address: SocketAddr) -> Result<&Endpoint, String> {
-        select_endpoint_by_family(&self.outbound_v4, &self.outbound_v6, address)
+    /// Returns the source addresses from which to try `destination`, in order. `None` lets the kernel choose, and is
+    /// always included, because the peer may have no route to an `advertised` address.
+    pub(crate) fn sources_for(destination: SocketAddr, advertised: &[SocketAddr]) -> Vec<Option<IpAddr>> {
+        let own: Vec<IpAddr> =
+            advertised.iter().filter(|it| is_local_address(it)).map(SocketAddr::ip).collect();
+        let better = kernel_source(destination).and_then(|it| better_source(&own, it, destination.ip()));
+        better.into_iter().map(Some).chain([None]).collect()
+    }
+
+    /// Returns the endpoint that connects to `destination` from one of [`QuicEndpoints::sources_for`].
+    pub(crate) fn outbound_for(
+        &self,
+        destination: SocketAddr,
+        source: Option<IpAddr>,
+    ) -> Result<Endpoint, String> {
+        let Some(source) = source else {
+            return select_endpoint_by_family(&self.outbound_v4, &self.outbound_v6, destination).cloned();
+        };
+        let mut endpoints = lock(&self.outbound_by_source);
+        if let Some(endpoint) = endpoints.get(&source) {
+            return Ok(endpoint.clone());
+        }
+        let endpoint: Endpoint = open_outbound(source, &self.impairments).map_err(|e| e.to_string())?;
+        Ok(endpoints.entry(source).or_insert(endpoint).clone())
     }
 
     /// Closes all connections, notifies the peers and releases the listening addresses.
     pub(crate) async fn close(&self) {
-        let all_endpoints =
-            || self.listening_endpoints.iter().chain(&self.outbound_v4).chain(&self.outbound_v6);
+        let bound: Vec<Endpoint> = lock(&self.outbound_by_source).values().cloned().collect();
+        let all_endpoints = || {
+            self.listening_endpoints.iter().chain(&self.outbound_v4).chain(&self.outbound_v6).chain(&bound)
+        };
         for endpoint in all_endpoints() {
             endpoint.close(CloseCode::Shutdown.code(), b"shutting down");
         }
@@ -264,12 +299,13 @@ fn release_listen_address(endpoint: &Endpoint) {
 pub(crate) fn outbound_endpoints(
     impairments: &Arc<SharedImpairment>,
 ) -> (Option<Endpoint>, Option<Endpoint>) {
+    let open = |source: IpAddr| open_outbound(source, impairments).ok();
+    (open(Ipv4Addr::UNSPECIFIED.into()), open(Ipv6Addr::UNSPECIFIED.into()))
+}
+
+fn open_outbound(source: IpAddr, impairments: &Arc<SharedImpairment>) -> io::Result<Endpoint> {
     let runtime = Arc::new(ImpairedRuntime(impairments.clone()));
-    let open = |address: SocketAddr| {
-        let socket = UdpSocket::bind(address).ok()?;
-        Endpoint::new(EndpointConfig::default(), None, socket, runtime.clone()).ok()
-    };
-    (open((Ipv4Addr::UNSPECIFIED, 0).into()), open((Ipv6Addr::UNSPECIFIED, 0).into()))
+    Endpoint::new(EndpointConfig::default(), None, UdpSocket::bind((source, 0))?, runtime)
 }
 
 /// Returns the endpoint for the family of `address`, or an error if that family is unavailable.

@@ -7,5 +7,6 @@
 pub(crate) mod endpoint;
 pub(crate) mod frame;
 pub(crate) mod hello;
+mod source;
 
 pub use hello::VersionRange;
