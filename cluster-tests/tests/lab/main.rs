@@ -13,6 +13,7 @@ mod automation;
 mod balance;
 mod blocks;
 mod capture;
+mod cluster_addresses;
 mod cluster_atomic;
 mod cluster_disk;
 mod cluster_formation;

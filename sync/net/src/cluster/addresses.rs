@@ -9,6 +9,7 @@ use crate::files;
 use crate::identity::{IdentityDirectory, MemberIdentity, NO_NAT_BETWEEN_MEMBERS_FILE};
 use crate::member::shared::SharedMemberState;
 use crate::quic::endpoint;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,19 +66,32 @@ pub(super) fn detect_absence_of_nat(
     is_without_nat
 }
 
-/// Returns the listen addresses if they should replace the advertised ones. That is the case if no advertised
-/// address is local any more (`any_local` is false), or if `listen` only adds addresses. Returns `None` if
-/// the member may be behind NAT (`is_without_nat` is false), or if `listen` is not valid for advertising.
+/// Returns the addresses that should replace the advertised ones, if `listen` has others. An address that differs
+/// only in its port stays, because the port may be translated. Returns `None` if the member may be behind NAT
+/// (`is_without_nat` is false), or if `listen` is not valid for advertising.
+///
+/// With `ip_nonlocal_bind`, a translated address looks local too. So while an advertised address is local
+/// (`any_local`), `listen` must have an address in common with the advertised ones.
 fn new_advertised_addresses(
     advertised: &[SocketAddr],
     listen: &[SocketAddr],
     is_without_nat: bool,
     any_local: bool,
 ) -> Option<Vec<SocketAddr>> {
-    let is_valid = crate::member::checks::check_addresses(listen).is_ok();
-    let only_adds =
-        listen.len() > advertised.len() && advertised.iter().all(|address| listen.contains(address));
-    (is_without_nat && is_valid && (only_adds || !any_local)).then(|| listen.to_vec())
+    if any_local && !listen.iter().any(|address| advertised.iter().any(|it| it.ip() == address.ip())) {
+        return None;
+    }
+    let mut translated: Vec<SocketAddr> =
+        advertised.iter().filter(|it| !listen.contains(it)).copied().collect();
+    let to_advertised = |address: &SocketAddr| match translated.iter().position(|it| it.ip() == address.ip())
+    {
+        Some(index) if !advertised.contains(address) => translated.remove(index),
+        _ => *address,
+    };
+    let new: Vec<SocketAddr> = listen.iter().map(to_advertised).collect();
+    // The order of `--address` is the operator's preference, so a mere reordering changes nothing.
+    let differs: bool = BTreeSet::from_iter(&new) != BTreeSet::from_iter(advertised);
+    (is_without_nat && differs && crate::member::checks::check_addresses(listen).is_ok()).then_some(new)
 }
 
 /// Proposes this member's addresses whenever the cluster state has different ones, and retries until they are
@@ -121,19 +135,30 @@ pub(super) async fn propose_address_changes(shared: Arc<SharedMemberState>) {
 mod tests {
     use super::*;
 
+    /// Fails if a changed `listen` is ignored, or if a member advertises a private address or an untranslated port.
     #[test]
-    fn listen_addresses_replace_vanished_addresses() {
-        // Without the `is_without_nat` check, a member behind NAT would advertise its private address. So
-        // would a member with a translated port, if any difference between the lists were enough.
-        let addresses = |list: &[&str]| list.iter().map(|a| a.parse().unwrap()).collect::<Vec<SocketAddr>>();
-        let (old, new) = (addresses(&["10.0.0.2:7400"]), addresses(&["10.0.0.22:7400"]));
-        assert_eq!(new_advertised_addresses(&old, &new, true, false), Some(new.clone()));
-        assert_eq!(new_advertised_addresses(&old, &new, false, false), None, "behind a translation");
-        assert_eq!(new_advertised_addresses(&old, &new, true, true), None, "the old one is still there");
-        let both = addresses(&["10.0.0.2:7400", "10.0.1.2:7400"]);
-        assert_eq!(new_advertised_addresses(&old, &both, true, true), Some(both.clone()), "one more");
-        for other in [vec![], addresses(&["0.0.0.0:7400"])] {
-            assert_eq!(new_advertised_addresses(&old, &other, true, false), None, "{other:?}");
+    fn listen_addresses_replace_advertised_addresses() {
+        let addresses = |list: &str| -> Vec<SocketAddr> {
+            list.split_whitespace().map(|it| format!("10.0.{it}").parse().unwrap()).collect()
+        };
+        for (advertised, listen, expected) in [
+            ("0.2:7400", "0.22:7400", None),
+            ("0.2:7400", "0.2:7400 1.2:7400", Some("0.2:7400 1.2:7400")),
+            ("0.2:7400", "0.2:7400 0.2:7500", Some("0.2:7400 0.2:7500")),
+            ("0.2:7400 1.2:7400", "2.2:7400 1.2:7400", Some("2.2:7400 1.2:7400")),
+            ("0.2:7400 1.2:7400", "1.2:7400", Some("1.2:7400")),
+            ("0.2:7400 1.2:7400", "1.2:7400 0.2:7400", None),
+            ("0.2:17400", "0.2:7400", None),
+            ("0.2:17400 1.2:7400", "0.2:7400 2.2:7400", Some("0.2:17400 2.2:7400")),
+            ("0.2:7400", "", None),
+        ] {
+            let (advertised, listen) = (addresses(advertised), addresses(listen));
+            assert_eq!(new_advertised_addresses(&advertised, &listen, true, true), expected.map(addresses));
+            assert_eq!(new_advertised_addresses(&advertised, &listen, false, false), None, "behind NAT");
         }
+        let wildcard = ["0.0.0.0:7400".parse().unwrap()];
+        let (vanished, new) = (addresses("0.2:7400"), addresses("0.22:7400"));
+        assert_eq!(new_advertised_addresses(&vanished, &wildcard, true, false), None);
+        assert_eq!(new_advertised_addresses(&vanished, &new, true, false), Some(new));
     }
 }
