@@ -1,18 +1,20 @@
-//! Tests power cuts, and a full or failing disk under a member's Raft store. These tests create their own file
+//! Tests power cuts, and a full, failing or stalled disk under a member's Raft store. These tests create their own file
 //! systems, and the slow ones run in `make soak`.
 
 use std::path::PathBuf;
+use std::process::Stdio;
 use std::time::Duration;
 
+use tidegate_lab::LabError;
 use tidegate_lab::lab::LabMember;
 use tidegate_lab::sys::{StopFlag, run};
-use tidegate_lab::traffic::NumberedFlow;
+use tidegate_lab::traffic::{NumberedFlow, connect};
 
 use crate::common::cluster::{
     apply_policy, apply_policy_with_retry, cluster_view, numbered_policy, wait_converged, wait_enforced,
 };
-use crate::common::lists::list_blocks;
-use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for};
+use crate::common::lists::{DENIED_TIMEOUT, list_blocks};
+use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
 
 /// A small file system for a member's identity and Raft store. Mount it before starting the daemon, which has
 /// its own mount namespace.
@@ -73,6 +75,14 @@ impl TestDisk {
         self.backing_mount.as_ref().unwrap_or(&self.mount_point).join("filler")
     }
 
+    /// Makes every write hang, or lets the writes continue.
+    fn set_stalled(&self, is_stalled: bool) -> Result<String, LabError> {
+        run(
+            "fsfreeze",
+            &[if is_stalled { "--freeze" } else { "--unfreeze" }, &path_string(&self.mount_point)],
+        )
+    }
+
     /// Kills the daemon, and restarts it with only the data that had reached the disk.
     fn cut_power(&self, member: LabMember<'_>) {
         member.kill().unwrap();
@@ -99,6 +109,8 @@ fn path_string(path: &std::path::Path) -> String {
 
 impl Drop for TestDisk {
     fn drop(&mut self) {
+        // A daemon cannot be killed while it waits for a stalled disk.
+        drop(self.set_stalled(false));
         // Unmount lazily, because the daemon may still have files open.
         for mount_point in [&self.mount_point].into_iter().chain(&self.backing_mount) {
             if let Err(error) = run("umount", &["--lazy", &path_string(mount_point)]) {
@@ -156,6 +168,60 @@ fn node_forwards_with_full_disk_and_then_rejoins() {
     disk.cut_power(member);
     wait_converged(&lab);
     assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some());
+}
+
+/// Stalls the disk of node 1, and checks that the node serves hosts, enforces blocks and names the disk.
+fn check_stalled_disk(lab: &TestLab, disk: &TestDisk) {
+    let node = lab.member(1);
+    let block_with_warning = |address: &str| {
+        let mut command = node.command(&["--yes", "block", "--if-needed", address]).unwrap();
+        #[allow(clippy::zombie_processes, reason = "`try_wait` reaps it")]
+        let mut block = command.stdout(Stdio::piped()).spawn().unwrap();
+        wait_for("`block` returns", || block.try_wait().unwrap());
+        let output = std::io::read_to_string(block.stdout.unwrap()).unwrap();
+        assert!(output.contains("a restart of this node could undo"), "{output}");
+    };
+    let reports_disk = || {
+        let problem = format!("the disk of {} is not responding", disk.mount_point.display());
+        node.status().unwrap().to_string().contains(&problem)
+    };
+    disk.set_stalled(true).unwrap();
+    block_with_warning("192.0.2.1");
+    wait_until("status names the disk", reports_disk);
+    block_with_warning("192.0.2.1");
+    let (server, interval) = (lab.server_v4(7000), Duration::from_millis(100));
+    let streams = lab.open_streams(server, 1, interval);
+    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+    for member in lab.members() {
+        let filter = ["--local", "--protocol", "tcp"];
+        wait_until("the node has the session", || !member.sessions(&filter).unwrap().is_empty());
+    }
+    block_with_warning(&lab.plan().client.ipv4);
+    assert!(connect(&lab.client(), server, DENIED_TIMEOUT).is_err());
+
+    disk.set_stalled(false).unwrap();
+    wait_until("the blocks are saved", || !reports_disk());
+    node.json(&["block", "192.0.2.2"]).unwrap();
+    disk.cut_power(node);
+    wait_until("the node has all blocks", || list_blocks(node).len() == 3);
+}
+
+/// Fails if a block waits for the disk, or if the daemon stops answering meanwhile.
+#[lab_test]
+fn standalone_node_works_on_stalled_disk() {
+    let lab = start_lab("stall1", |_| ());
+    lab.member(1).terminate().unwrap();
+    let disk = TestDisk::mount(lab.member(1));
+    lab.member(1).start(&StopFlag::default()).unwrap();
+    check_stalled_disk(&lab, &disk);
+}
+
+/// The stalled node is the only voter. Fails if replication stops with its disk.
+#[lab_test]
+fn pair_works_on_stalled_disk() {
+    let lab = start_lab("stall2", |spec| (spec.nodes, spec.clustered, spec.capacity) = (2, false, 10_000));
+    let (disk, _flow) = form_cluster_on_disk(&lab, lab.member(1), TestDisk::mount);
+    check_stalled_disk(&lab, &disk);
 }
 
 /// Fails if a command returns before its state file and that file's directory are synced.

@@ -171,6 +171,8 @@ impl MemberStarter {
                  again to block it on all nodes"
             );
         }
+        // After a restart, saved blocks would become the cluster's. A failed save is repeated and reported.
+        drop(core.address_lists.save(JOIN_TIMEOUT).await);
         core.membership.set_cluster(Some(cluster.clone()));
         Ok(cluster)
     }

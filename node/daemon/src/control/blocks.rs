@@ -6,7 +6,10 @@ use super::list_confirmation::{deliver_block_changes, nodes_carrying_traffic, wa
 use super::public_addresses::check_block_of_public_address;
 use crate::core::blocking::run_blocking;
 use crate::core::journal::JournalEvent;
-use crate::lists::{BLOCK_DISTRIBUTION_TIMEOUT, describe_save_error, is_block_change, propose_changes};
+use crate::core::list_store::SaveError;
+use crate::lists::{
+    BLOCK_DISTRIBUTION_TIMEOUT, SAVE_TIMEOUT, describe_save_error, is_block_change, propose_changes,
+};
 use crate::member_client::{other_forwarding_nodes, request_from_members};
 use crate::node::Node;
 use crate::services::connections;
@@ -182,9 +185,13 @@ pub(super) async fn restore_blocks(
 /// Reports a block that already exists, with the nodes that do not confirm that they enforce it.
 async fn confirm_existing_block(node: &Node, number: u64, block: Block) -> ApiResult<BlockList> {
     let blocks: Vec<BlockInfo> = block_infos(node, [(&number, &block)].into_iter());
-    let unanswered_nodes = deliver_block_changes(node, vec![ListChange::Block(number, block)]).await;
+    let (saved, unanswered_nodes) = tokio::join!(
+        node.core.address_lists.save(SAVE_TIMEOUT),
+        deliver_block_changes(node, vec![ListChange::Block(number, block)])
+    );
     Ok(BlockList {
         blocks,
+        warnings: saved.err().iter().map(describe_save_error).collect(),
         forwarding_without_change: nodes_carrying_traffic(node, &unanswered_nodes),
         unanswered_nodes,
         changed: Some(false),
@@ -289,22 +296,28 @@ async fn apply_block_changes(node: &Node, changes: Vec<ListChange>, by: &str) ->
     }
     run_blocking(|| node.core.address_lists.store_block_changes(&changes))?;
     let mut response: BlockList = BlockList { changed: Some(true), ..BlockList::default() };
-    match &cluster {
-        Some(_) if format < needed => {}
-        Some(cluster) => {
-            let (unanswered_nodes, committed) = tokio::join!(
-                deliver_block_changes(node, changes.clone()),
-                propose_changes(&node.core, cluster, changes, by, BLOCK_DISTRIBUTION_TIMEOUT)
-            );
-            response.unanswered_nodes = unanswered_nodes;
-            response.uncommitted_reason = committed.err().map(|error| error.to_string());
+    let distribution = async {
+        match &cluster {
+            Some(_) if format < needed => {}
+            Some(cluster) => {
+                let (unanswered_nodes, committed) = tokio::join!(
+                    deliver_block_changes(node, changes.clone()),
+                    propose_changes(&node.core, cluster, changes, by, BLOCK_DISTRIBUTION_TIMEOUT)
+                );
+                response.unanswered_nodes = unanswered_nodes;
+                response.uncommitted_reason = committed.err().map(|error| error.to_string());
+            }
+            None => response.unanswered_nodes = deliver_block_changes(node, changes).await,
         }
-        None => response.unanswered_nodes = deliver_block_changes(node, changes).await,
-    }
+    };
+    let (saved, ()) = tokio::join!(node.core.address_lists.save(SAVE_TIMEOUT), distribution);
     response.forwarding_without_change = nodes_carrying_traffic(node, &response.unanswered_nodes);
-    if cluster.is_none() || response.uncommitted_reason.is_some() {
-        let save_error: Option<String> = run_blocking(|| node.core.address_lists.retry_failed_save());
-        response.warnings.extend(save_error.as_deref().map(describe_save_error));
+    if let Err(error) = saved
+        && (cluster.is_none()
+            || response.uncommitted_reason.is_some()
+            || matches!(error, SaveError::Stalled(_)))
+    {
+        response.warnings.push(describe_save_error(&error));
     }
     Ok(response)
 }
@@ -317,6 +330,8 @@ pub(super) async fn store_blocks_from_member(
 ) -> ApiResult<EmptyBody> {
     changes.retain(is_block_change);
     run_blocking(|| node.core.address_lists.store_block_changes(&changes))?;
+    // A stalled disk must not make the member think that this node lacks the changes. `status` reports it.
+    drop(node.core.address_lists.save(BLOCK_DISTRIBUTION_TIMEOUT / 2).await);
     wait_for_local_workers(&node).await.map_err(ApiError::unreachable)?;
     Ok(EmptyBody {})
 }

@@ -27,9 +27,10 @@ struct NewerBlocks {
     state: AddressLists,
 }
 
-#[derive(Default)]
 pub(super) struct ListFiles {
     directory: PathBuf,
+    /// The state that the files hold, or `None` if a failed save must be repeated.
+    saved_state: Option<AddressLists>,
     /// The lists in `lists.json`. Empty after a failed write, which may or may not have replaced the file.
     saved_lists: BTreeMap<String, Arc<ListEntries>>,
     lists_sha256: FileDigest,
@@ -44,24 +45,40 @@ impl ListFiles {
         {
             state = AddressLists { lists: state.lists, ..newer.state };
         }
-        Ok((
-            ListFiles { directory: directory.to_owned(), saved_lists: state.lists.clone(), lists_sha256 },
-            state,
-        ))
+        let (saved_state, saved_lists) = (Some(state.clone()), state.lists.clone());
+        Ok((ListFiles { directory: directory.to_owned(), saved_state, saved_lists, lists_sha256 }, state))
+    }
+
+    /// Saves a state that is already in effect, unless the files hold it.
+    pub(super) fn catch_up(&mut self, state: &AddressLists) -> Result<(), String> {
+        if self.saved_state.as_ref() == Some(state) {
+            return Ok(());
+        }
+        self.saved_state = None;
+        self.save(state)
     }
 
     pub(super) fn save(&mut self, state: &AddressLists) -> Result<(), String> {
         let prefix_count: usize = state.lists.values().map(|list| list.prefixes.len()).sum();
         if prefix_count <= REWRITTEN_PREFIXES_MAX || state.lists != self.saved_lists {
-            return self.save_in_one_file(state);
+            self.save_in_one_file(state)?;
+        } else {
+            let state = AddressLists { lists: BTreeMap::new(), ..state.clone() };
+            write(
+                &self.directory.join(BLOCKS_FILE),
+                &NewerBlocks { lists_sha256: self.lists_sha256, state },
+            )?;
         }
-        let state = AddressLists { lists: BTreeMap::new(), ..state.clone() };
-        write(&self.directory.join(BLOCKS_FILE), &NewerBlocks { lists_sha256: self.lists_sha256, state })
-            .map(drop)
+        self.saved_state = Some(state.clone());
+        Ok(())
     }
 
     pub(super) fn merge(&mut self, state: &AddressLists) -> Result<(), String> {
-        if self.directory.join(BLOCKS_FILE).exists() { self.save_in_one_file(state) } else { Ok(()) }
+        if self.directory.join(BLOCKS_FILE).exists() {
+            self.save_in_one_file(state)
+        } else {
+            self.catch_up(state)
+        }
     }
 
     fn save_in_one_file(&mut self, state: &AddressLists) -> Result<(), String> {

@@ -2,11 +2,15 @@
 //!
 //! A standalone node stores everything locally. A cluster member stores only the changes that are waiting for
 //! a quorum.
+//!
+//! A write can hang for as long as the disk does, so it runs on a thread of its own, and never under the state's lock.
 
+use super::blocking::run_blocking;
 use super::list_files::ListFiles;
 use ipnet::IpNet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tidegate_api::ListVersion;
 use tidegate_rules::{AddressListSnapshot, AddressRanges};
 use tidegate_sync::cluster::NodeId;
@@ -16,6 +20,7 @@ use tidegate_sync::format::Format;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
 /// The node that created the cluster. Its lists become the cluster's, as its policy does.
 const FOUNDER_NODE_ID: NodeId = NodeId(1);
@@ -31,9 +36,17 @@ pub(crate) enum ListError {
     Refused(String),
 }
 
+/// The reason why the files may not hold the local state.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SaveError {
+    #[error("{0}")]
+    Failed(String),
+    #[error("the disk of {} is not responding", .0.display())]
+    Stalled(PathBuf),
+}
+
 #[derive(Default)]
 struct AddressListState {
-    files: ListFiles,
     local_lists: AddressLists,
     /// The cluster's committed state, or `None` on a standalone node. It is newer than this node's Raft state
     /// after [`AddressListStore::adopt_committed_lists`].
@@ -41,8 +54,6 @@ struct AddressListState {
     /// The Raft index up to which this node has applied the cluster state.
     applied_index: u64,
     active_lists: AddressLists,
-    /// The reason why the file does not match `local_lists`.
-    save_error: Option<String>,
     /// True while other members have changes by operators that this node has missed.
     has_missed_changes: bool,
 }
@@ -50,6 +61,9 @@ struct AddressListState {
 /// Stores the address lists and blocks, and publishes the active addresses.
 pub(crate) struct AddressListStore {
     state: Mutex<AddressListState>,
+    directory: PathBuf,
+    /// Locked until a write ends, so that a stalled disk occupies only one thread.
+    files: Arc<tokio::sync::Mutex<ListFiles>>,
     address_snapshot: watch::Sender<Arc<AddressListSnapshot>>,
 }
 
@@ -61,8 +75,12 @@ impl AddressListStore {
     /// they should deny.
     pub(crate) fn open(directory: &Path) -> Result<AddressListStore, String> {
         let (files, local_lists) = ListFiles::open(directory)?;
-        let state = Mutex::new(AddressListState { files, local_lists, ..AddressListState::default() });
-        let store = AddressListStore { state, address_snapshot: watch::Sender::default() };
+        let store = AddressListStore {
+            state: Mutex::new(AddressListState { local_lists, ..AddressListState::default() }),
+            directory: directory.to_owned(),
+            files: Arc::new(files.into()),
+            address_snapshot: watch::Sender::default(),
+        };
         store.reconcile_with_cluster(None);
         Ok(store)
     }
@@ -107,7 +125,7 @@ impl AddressListStore {
             let cluster_state = cluster.subscribe_state().borrow().clone();
             state.applied_index = cluster_state.applied_index;
             let committed: AddressLists = cluster_state.address_lists.clone();
-            self.set_committed_lists(&mut state, committed, cluster.local_node_id() == FOUNDER_NODE_ID);
+            set_committed_lists(&mut state, committed, cluster.local_node_id() == FOUNDER_NODE_ID);
         }
         self.publish_active_lists(&mut state);
     }
@@ -116,40 +134,34 @@ impl AddressListStore {
     /// node's Raft state has caught up with them.
     pub(crate) fn adopt_committed_lists(&self, committed: AddressLists) {
         let mut state = lock(&self.state);
-        self.set_committed_lists(&mut state, committed, true);
+        set_committed_lists(&mut state, committed, true);
         self.publish_active_lists(&mut state);
     }
 
-    fn set_committed_lists(&self, state: &mut AddressListState, committed: AddressLists, keeps_lists: bool) {
-        let is_newer =
-            |known: &AddressLists| known.change_indices.newest() > committed.change_indices.newest();
-        let committed: AddressLists = state.committed_lists.take().filter(is_newer).unwrap_or(committed);
-        self.set_local_lists(state, uncommitted_changes(&state.local_lists, &committed, keeps_lists));
-        state.committed_lists = Some(committed);
-    }
-
-    /// Replaces the local state, even if it cannot be saved.
-    fn set_local_lists(&self, state: &mut AddressListState, next: AddressLists) {
-        if next != state.local_lists {
-            state.save_error = state.files.save(&next).err();
-            state.local_lists = next;
+    /// Saves changes to the lists of a standalone node, and then applies them. On error, nothing changes.
+    pub(crate) async fn store_list_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
+        let mut files = self.files.clone().lock_owned().await;
+        let (before, next) = run_blocking(|| {
+            let state = lock(&self.state);
+            local_lists_after(&state, changes).map(|next| (state.local_lists.clone(), next))
+        })?;
+        if next == before {
+            return Ok(());
         }
-    }
-
-    /// Applies changes to the lists of a standalone node and saves them to disk. On error, nothing changes.
-    pub(crate) fn store_list_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
-        let mut state = lock(&self.state);
-        let next: AddressLists = local_lists_after(&state, changes)?;
-        if next != state.local_lists {
-            state.files.save(&next).map_err(ListError::Refused)?;
-            (state.local_lists, state.save_error) = (next, None);
+        // Keep the files locked until the state has the changes, or another save would undo them.
+        let saved = spawn_blocking(move || files.save(&next).map(|()| (files, next))).await;
+        let (_files, next) = saved.unwrap_or_else(|e| Err(e.to_string())).map_err(ListError::Refused)?;
+        run_blocking(|| {
+            let mut state = lock(&self.state);
+            // The blocks may have changed in the meantime.
+            state.local_lists =
+                if state.local_lists == before { next } else { local_lists_after(&state, changes)? };
             self.publish_active_lists(&mut state);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
-    /// Adds and removes blocks on this node. The changes take effect even if they cannot be saved, which
-    /// [`AddressListStore::retry_failed_save`] then reports.
+    /// Adds and removes blocks on this node. The changes take effect at once, and [`AddressListStore::save`] saves them.
     pub(crate) fn store_block_changes(&self, changes: &[ListChange]) -> Result<(), ListError> {
         let mut state = lock(&self.state);
         let mut next: AddressLists = local_lists_after(&state, changes)?;
@@ -157,24 +169,35 @@ impl AddressListStore {
             // A member whose Raft store has failed keeps sending blocks that the cluster has since removed.
             next = uncommitted_changes(&next, committed, true);
         }
-        self.set_local_lists(&mut state, next);
+        state.local_lists = next;
         self.publish_active_lists(&mut state);
         Ok(())
     }
 
-    /// Saves the local state again if the last attempt failed. Returns the error if it is still not saved.
-    pub(crate) fn retry_failed_save(&self) -> Option<String> {
-        let state = &mut *lock(&self.state);
-        if state.save_error.is_some() {
-            state.save_error = state.files.save(&state.local_lists).err();
-        }
-        state.save_error.clone()
+    /// Saves the local state if it has changed. After `timeout`, a write that has begun continues in the background.
+    pub(crate) async fn save(&self, timeout: Duration) -> Result<(), SaveError> {
+        self.write_local_lists(timeout, ListFiles::catch_up).await
     }
 
-    pub(crate) fn merge_files_at_shutdown(&self) {
-        let state = &mut *lock(&self.state);
-        if let Err(error) = state.files.merge(&state.local_lists) {
-            tracing::warn!("a downgrade would lose the latest changes to the blocks: {error}");
+    pub(crate) async fn merge_files_at_shutdown(&self, timeout: Duration) {
+        if let Err(error) = self.write_local_lists(timeout, ListFiles::merge).await {
+            tracing::warn!("a restart or a downgrade may lose the latest changes to the blocks: {error}");
+        }
+    }
+
+    async fn write_local_lists(
+        &self,
+        timeout: Duration,
+        write: fn(&mut ListFiles, &AddressLists) -> Result<(), String>,
+    ) -> Result<(), SaveError> {
+        let written = async {
+            let mut files = self.files.clone().lock_owned().await;
+            let lists: AddressLists = lock(&self.state).local_lists.clone();
+            spawn_blocking(move || write(&mut files, &lists)).await.unwrap_or_else(|e| Err(e.to_string()))
+        };
+        match tokio::time::timeout(timeout, written).await {
+            Ok(result) => result.map_err(SaveError::Failed),
+            Err(_) => Err(SaveError::Stalled(self.directory.clone())),
         }
     }
 
@@ -184,7 +207,7 @@ impl AddressListStore {
         let mut state = lock(&self.state);
         let blocked: Vec<IpNet> = state.active_lists.blocked_prefixes.values().map(|it| it.prefix).collect();
         let lists = state.local_lists.lists.clone();
-        self.set_local_lists(&mut state, AddressLists { lists, ..AddressLists::default() });
+        state.local_lists = AddressLists { lists, ..AddressLists::default() };
         blocked
     }
 
@@ -266,6 +289,13 @@ impl AddressListStore {
     }
 }
 
+fn set_committed_lists(state: &mut AddressListState, committed: AddressLists, keeps_lists: bool) {
+    let is_newer = |known: &AddressLists| known.change_indices.newest() > committed.change_indices.newest();
+    let committed: AddressLists = state.committed_lists.take().filter(is_newer).unwrap_or(committed);
+    state.local_lists = uncommitted_changes(&state.local_lists, &committed, keeps_lists);
+    state.committed_lists = Some(committed);
+}
+
 /// Returns the version of `lists`, without the blocks that have expired.
 pub(crate) fn version_of(lists: &AddressLists) -> ListVersion {
     let now: u64 = unix_ms();
@@ -342,11 +372,13 @@ mod tests {
     }
 
     /// Fails if a restart loses a block, or if a corrupt file is treated as empty.
-    #[test]
-    fn local_blocks_survive_restart() {
+    #[tokio::test]
+    async fn local_blocks_survive_restart() {
         let temp_dir = crate::fake::create_temp_dir("lists");
         let directory = temp_dir.path().join("new");
-        AddressListStore::open(&directory).unwrap().store_block_changes(&[block_change(1, None)]).unwrap();
+        let store = AddressListStore::open(&directory).unwrap();
+        store.store_block_changes(&[block_change(1, None)]).unwrap();
+        store.save(Duration::MAX).await.unwrap();
         let addresses = AddressListStore::open(&directory).unwrap().subscribe_addresses().borrow().clone();
         assert!(addresses.blocked_addresses.contains(std::net::IpAddr::from([192, 0, 2, 1]).into()));
         std::fs::write(directory.join("lists.json"), "{").unwrap();
@@ -358,18 +390,39 @@ mod tests {
     }
 
     /// Fails if a block needs a writable disk, if the failure is hidden, or if the block is not saved later.
-    #[test]
-    fn unsaved_block_is_enforced_and_saved_later() {
+    #[tokio::test]
+    async fn unsaved_block_is_enforced_and_saved_later() {
         let directory = crate::fake::create_temp_dir("lists");
         let store = AddressListStore::open(directory.path()).unwrap();
         let obstacle = tidegate_util::files::temporary_path(&directory.path().join("lists.json"));
         std::fs::create_dir(&obstacle).unwrap();
         store.store_block_changes(&[block_change(1, None)]).unwrap();
         assert_eq!(active_block_ids(&store), [1]);
-        assert!(store.retry_failed_save().is_some_and(|error| error.contains("cannot write")));
+        assert!(
+            store.save(Duration::MAX).await.is_err_and(|error| error.to_string().contains("cannot write"))
+        );
         std::fs::remove_dir(obstacle).unwrap();
-        assert_eq!(store.retry_failed_save(), None);
+        assert_eq!(store.save(Duration::MAX).await, Ok(()));
         assert_eq!(active_block_ids(&AddressListStore::open(directory.path()).unwrap()), [1]);
+    }
+
+    /// Fails if a list edit takes effect although it was not saved, or if it undoes a block that overtakes it.
+    #[tokio::test]
+    async fn list_edit_is_saved_before_it_takes_effect() {
+        let directory = crate::fake::create_temp_dir("lists");
+        let store = AddressListStore::open(directory.path()).unwrap();
+        let (prefixes, hosts) = (vec!["198.51.100.0/24".parse().unwrap()], Vec::new());
+        let edit = [ListChange::Edit { list: "bad".to_owned(), edit: ListEdit::Add, prefixes, hosts }];
+        let obstacle = tidegate_util::files::temporary_path(&directory.path().join("lists.json"));
+        std::fs::create_dir(&obstacle).unwrap();
+        assert!(store.store_list_changes(&edit).await.is_err() && store.active_lists().lists.is_empty());
+        assert_eq!(store.save(Duration::MAX).await, Ok(()), "nothing is unsaved");
+        std::fs::remove_dir(obstacle).unwrap();
+        let block = async { store.store_block_changes(&[block_change(1, None)]) };
+        let (edited, blocked) = tokio::join!(store.store_list_changes(&edit), block);
+        assert!(edited.is_ok() && blocked.is_ok() && store.save(Duration::MAX).await.is_ok());
+        let reopened = AddressListStore::open(directory.path()).unwrap();
+        assert_eq!((active_block_ids(&reopened), reopened.active_lists().lists.len()), (vec![1], 1));
     }
 
     /// Fails if older committed lists replace newer ones, or if a peer can restore a removed block.

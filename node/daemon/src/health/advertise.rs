@@ -2,7 +2,6 @@
 //! interfaces are down on the peers, and which peers are drained.
 
 use super::{NodeHealth, collect};
-use crate::core::blocking::run_blocking;
 use crate::node::Node;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -45,7 +44,9 @@ pub(crate) async fn advertise_health(node: Arc<Node>) {
         let awaits_peer: bool = node.redundancy.is_drained_without_peer() && node.replication.is_in_sync();
         let NodeHealth { advert, ports_down_on_peers, conditions, .. } = collect(&node, None);
         if awaits_peer && !conditions.contains(&Condition::Alone) {
-            run_blocking(|| node.redundancy.record_return_of_peer());
+            // The adverts must continue on a stalled disk.
+            let redundancy = node.redundancy.clone();
+            tokio::task::spawn_blocking(move || redundancy.record_return_of_peer());
         }
         // A momentary problem, such as the activation of a policy, must not make a drained peer announce routes.
         let advert: Option<ForwardingAdvert> = advert.map(|it| ForwardingAdvert {

@@ -161,7 +161,7 @@ async fn commit_batch(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<V
                 ))
             })?;
         }
-        None => run_blocking(|| core.address_lists.store_list_changes(&changes))?,
+        None => core.address_lists.store_list_changes(&changes).await?,
     }
     Ok(results)
 }

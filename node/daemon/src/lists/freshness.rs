@@ -10,7 +10,7 @@ use crate::replication::NodeReplicationState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api::request::{self, NoParams};
 use tidegate_rules::AddressList;
@@ -89,15 +89,20 @@ impl ListFreshness {
     }
 
     /// Follows the policy and the other nodes' times. Never returns.
-    pub(super) async fn follow_members(&self, core: &NodeCore, replication: &NodeReplicationState) {
+    pub(crate) async fn follow_members(
+        self: Arc<Self>,
+        core: Arc<NodeCore>,
+        replication: Arc<NodeReplicationState>,
+    ) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let Some(policy) = core.policy.active_policy().filter(|_| !core.is_witness()) else { continue };
             let declared: &[AddressList] = &policy.policy_file.address_lists;
             let members =
-                if declared.is_empty() { Vec::new() } else { other_forwarding_nodes(core, replication) };
+                if declared.is_empty() { Vec::new() } else { other_forwarding_nodes(&core, &replication) };
             let answers =
-                request_from_members(core, &members, request::ListUpdates, &NoParams {}, POLL_INTERVAL).await;
+                request_from_members(&core, &members, request::ListUpdates, &NoParams {}, POLL_INTERVAL)
+                    .await;
             let reports: Vec<BTreeMap<String, u64>> =
                 answers.responses.into_iter().map(|(_, times)| times).collect();
             // The policy may have declared another list in the meantime.

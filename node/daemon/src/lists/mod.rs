@@ -28,7 +28,7 @@ pub(crate) use freshness::ListFreshness;
 pub(crate) use host_health::HostNameHealth;
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
+use crate::core::list_store::SaveError;
 use crate::core::problems::ProblemRegistry;
 use crate::member_client::{other_forwarding_nodes, request_from_members};
 use crate::replication::NodeReplicationState;
@@ -43,41 +43,42 @@ use tidegate_sync_net::cluster::LocalClusterMember;
 const BLOCK_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for committing a block, and the interval at which uncommitted changes are proposed again.
 pub(crate) const BLOCK_DISTRIBUTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval between attempts to save blocks after a write error.
-const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for saving the changes to the blocks that no command has saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// A save that takes longer is reported as a stalled disk.
+pub(crate) const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs the background tasks that keep lists and blocks up to date. Never returns.
+/// Runs the background tasks that keep lists and blocks up to date. They share one Tokio task, so none may block on
+/// the disk. Never returns.
 pub(crate) async fn run_list_tasks(
     core: Arc<NodeCore>,
     replication: Arc<NodeReplicationState>,
     editor: ListEditor,
     queue: EditQueue,
     host_names: Arc<HostNameHealth>,
-    freshness: Arc<ListFreshness>,
 ) {
     tokio::join!(
         track_committed_lists(&core),
         propose_pending_changes(&core, &replication),
         queue.commit_queued_changes(&core),
-        freshness.follow_members(&core, &replication),
         lag::monitor_missed_changes(&core, &replication),
         retired::forget_unused_periodically(&core, &replication, &editor),
         hosts::refresh_hosts_periodically(&core, &replication, &editor, &host_names)
     );
 }
 
-/// Saves blocks again after a write error, and reports the error in the meantime. Never returns.
-pub(crate) async fn retry_failed_saves(core: Arc<NodeCore>, problems: Arc<ProblemRegistry>) {
+/// Saves the blocks that are still unsaved, and reports a failing or stalled disk. Never returns.
+pub(crate) async fn save_periodically(core: Arc<NodeCore>, problems: Arc<ProblemRegistry>) {
     loop {
-        tokio::time::sleep(SAVE_RETRY_INTERVAL).await;
-        match run_blocking(|| core.address_lists.retry_failed_save()) {
-            Some(error) => problems.report(Condition::BlocksNotSaved, describe_save_error(&error)),
-            None => problems.mark_resolved(Condition::BlocksNotSaved),
+        tokio::time::sleep(SAVE_INTERVAL).await;
+        match core.address_lists.save(SAVE_TIMEOUT).await {
+            Err(error) => problems.report(Condition::BlocksNotSaved, describe_save_error(&error)),
+            Ok(()) => problems.mark_resolved(Condition::BlocksNotSaved),
         }
     }
 }
 
-pub(crate) fn describe_save_error(error: &str) -> String {
+pub(crate) fn describe_save_error(error: &SaveError) -> String {
     format!("changes to the blocks are in effect, but a restart of this node could undo them: {error}")
 }
 

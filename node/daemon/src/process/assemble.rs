@@ -381,11 +381,11 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
             node.list_editor.clone(),
             list_edits,
             node.host_names.clone(),
-            node.list_freshness.clone(),
         )
         .boxed(),
     );
-    tasks.spawn(lists::retry_failed_saves(core.clone(), node.problems.clone()).boxed());
+    tasks.spawn(node.list_freshness.clone().follow_members(core.clone(), node.replication.clone()).boxed());
+    tasks.spawn(lists::save_periodically(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(
         gateway::run_gateway(
             core.clone(),

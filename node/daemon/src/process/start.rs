@@ -362,7 +362,7 @@ async fn run_daemon(
         tracing::warn!("timed out closing the cluster connections; the daemon is stopping anyway");
     }
     tasks.shutdown().await;
-    node.core.address_lists.merge_files_at_shutdown();
+    node.core.address_lists.merge_files_at_shutdown(SHUTDOWN_STEP_TIMEOUT).await;
     if may_save && (is_last_node || node.core.membership.cluster().is_none()) {
         saved_sessions::save(&node.core, incarnation).await;
         crate::gateway::saved_peers::save(&node.gateway, &node.core.config.cluster.state_directory);

@@ -14,7 +14,8 @@ pub(crate) const MAX_ACCEPTED_DIFFERENCES: usize = 64;
 
 /// The names of the accepted differences, such as `mtu:lan`.
 pub(crate) struct AcceptedReadinessDifferences {
-    file: PathBuf,
+    /// Only writers take this lock, so that readers never wait for the disk.
+    file: Mutex<PathBuf>,
     names: Mutex<BTreeSet<String>>,
 }
 
@@ -25,7 +26,7 @@ impl AcceptedReadinessDifferences {
         let text = std::fs::read_to_string(&file).unwrap_or_default();
         let names =
             text.lines().filter(|line| !line.is_empty()).take(MAX_ACCEPTED_DIFFERENCES).map(str::to_owned);
-        AcceptedReadinessDifferences { file, names: Mutex::new(names.collect()) }
+        AcceptedReadinessDifferences { file: Mutex::new(file), names: Mutex::new(names.collect()) }
     }
 
     pub(crate) fn names(&self) -> Vec<String> {
@@ -37,8 +38,8 @@ impl AcceptedReadinessDifferences {
     /// # Errors
     /// Fails without changing anything if there would be too many names or the file cannot be written.
     pub(crate) fn set_accepted(&self, names: &[String], is_accepted: bool) -> std::io::Result<()> {
-        let mut current = lock(&self.names);
-        let mut next = current.clone();
+        let file = run_blocking(|| lock(&self.file));
+        let mut next = lock(&self.names).clone();
         match is_accepted {
             true => next.extend(names.iter().cloned()),
             false => next.retain(|name| !names.contains(name)),
@@ -52,8 +53,8 @@ impl AcceptedReadinessDifferences {
             )));
         }
         let text: String = next.iter().map(|name| format!("{name}\n")).collect();
-        run_blocking(|| write_state_file(&self.file, text.as_bytes()))?;
-        *current = next;
+        run_blocking(|| write_state_file(&file, text.as_bytes()))?;
+        *lock(&self.names) = next;
         Ok(())
     }
 }

@@ -55,9 +55,10 @@ impl DrainState {
         self.is_drained_without_peer.load(Relaxed)
     }
 
-    /// Turns a drain without a peer into an ordinary one, even if that cannot be saved.
+    /// Turns a drain without a peer into an ordinary one, even if that cannot be saved. Does nothing during another
+    /// write, so that repeated calls do not pile up behind a stalled disk.
     pub(super) fn record_return_of_peer(&self) {
-        let marker = lock(&self.drained_marker_path);
+        let Ok(marker) = self.drained_marker_path.try_lock() else { return };
         if self.is_drained_without_peer.swap(false, Relaxed)
             && let Err(error) = write_state_file(&marker, b"")
         {

@@ -96,7 +96,14 @@ pub(crate) async fn propose(
             (deadline - now).min(PROPOSAL_RESEND_INTERVAL + extra_policy_transfer_time(&proposal.command));
         let attempt = match leader {
             None => ProposalAttemptResult::NotAppended("no quorum: no Raft leader is reachable".to_owned()),
-            Some(id) if id == shared.id => propose_locally(shared, &proposal, attempt_timeout).await,
+            // On a stalled disk, the Raft thread does not even take the proposal.
+            Some(id) if id == shared.id => {
+                timeout(deadline - now, propose_locally(shared, &proposal, attempt_timeout))
+                    .await
+                    .unwrap_or_else(|_| {
+                        ProposalAttemptResult::MaybeAppended("Raft is not responding on this node".to_owned())
+                    })
+            }
             Some(id) => forward_to_leader(shared, id, &proposal, attempt_timeout).await,
         };
         match attempt {
