@@ -24,7 +24,7 @@ impl RaftWorld {
             0..40 => RequestKind::Apply { confirm: self.rng.chance_per_mille(500) },
             40..46 => RequestKind::Rollback,
             46..92 => RequestKind::Read,
-            92..96 if state.members.len() < self.plan.max_members => return self.start_join(),
+            92..96 if state.members.len() < self.plan.max_members => return self.start_join(None),
             96..98 if state.members.len() > self.plan.min_members => {
                 let members: Vec<_> = state.members.keys().copied().collect();
                 RequestKind::Remove(*self.rng.pick(&members).unwrap_or(&node))
@@ -34,11 +34,12 @@ impl RaftWorld {
         self.issue_request(node, kind)
     }
 
-    /// Starts joining a new machine by requesting a token for it.
-    pub(super) fn start_join(&mut self) -> Result<(), Violation> {
+    /// Starts joining a new machine by requesting a token for it. Without a `role`, it gets a random one.
+    pub(super) fn start_join(&mut self, role: Option<Role>) -> Result<(), Violation> {
         let Some(node) = self.random_member() else { return Ok(()) };
         let number = self.clients.next_number();
-        let role = if self.rng.chance_per_mille(300) { Role::Witness } else { Role::Node };
+        let role =
+            role.unwrap_or_else(|| if self.rng.chance_per_mille(300) { Role::Witness } else { Role::Node });
         let joiner = Joiner {
             token: TokenId(self.rng.bytes()),
             secret_sha256: self.rng.bytes(),

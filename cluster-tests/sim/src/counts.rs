@@ -67,4 +67,10 @@ counts! {
     unknown_outcomes: 2_000,
     /// States compared with another node's at the same index.
     digests_compared: 10_000,
+    /// Members that stopped after their disk had returned to an earlier state.
+    reverted_members_stopped: 80,
+    /// Reverted members that got the lost changes back from a new leader.
+    reverted_members_repaired: 10,
+    /// Reverted sole voters whose log overtook the peer's before the two met.
+    reverted_logs_overtaking: 15,
 }

@@ -50,6 +50,16 @@ impl SimDisk {
         DiskHandle { crash_count: self.lock().crash_count, disk: self.clone() }
     }
 
+    /// Returns a separate disk with the data that has been synced to this one.
+    pub(super) fn snapshot(&self) -> SimDisk {
+        let durable = self.lock().durable.clone();
+        SimDisk(Arc::new(Mutex::new(SimDiskState {
+            contents: durable.clone(),
+            durable,
+            ..SimDiskState::default()
+        })))
+    }
+
     /// Schedules a power failure after `writes` more writes or syncs.
     pub(super) fn fail_after(&self, writes: u64) {
         self.lock().writes_until_failure = Some(writes);

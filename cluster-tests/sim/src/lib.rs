@@ -20,6 +20,7 @@ pub mod groups;
 mod net;
 mod node;
 mod requests;
+mod revert;
 mod rng;
 pub mod sessions;
 mod time;
@@ -135,6 +136,7 @@ fn simulate(seed: u64) -> Result<SeedRun, Violation> {
     world.time.schedule(world.time.now, RaftSimEvent::InjectFault);
     world.run_until(world.time.now + world.plan.fault_phase_us)?;
     world.recover_and_verify()?;
+    revert::simulate(seed, &mut world.counts)?;
     world.counts.virtual_seconds = world.time.now / 1_000_000;
     Ok(SeedRun { counts: world.counts, trace_hash: world.time.trace_hash })
 }
@@ -144,7 +146,7 @@ impl RaftWorld {
     fn form_cluster(&mut self) -> Result<(), Violation> {
         self.run_until(3_000_000)?;
         for _ in 1..self.plan.initial_members {
-            self.start_join()?;
+            self.start_join(None)?;
             self.run_until(self.time.now + 1_500_000)?;
         }
         match self.check_converged() {

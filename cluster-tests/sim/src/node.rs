@@ -11,7 +11,7 @@ use tidegate_sync_net::store::RaftStore;
 
 pub(super) struct RaftSimNode {
     pub(super) id: NodeId,
-    disk: SimDisk,
+    pub(super) disk: SimDisk,
     /// `None` while the node is down.
     pub(super) raft: Option<RaftMember<RaftStore>>,
     /// The number of times that the node has started.

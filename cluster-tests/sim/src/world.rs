@@ -14,7 +14,7 @@ use tidegate_sync::cluster::{
     BootstrapParams, ClusterId, ClusterState, Command, NodeId, Outcome, Proposal, StoreId,
 };
 use tidegate_sync::format::Format;
-use tidegate_sync::raft::{DriveOutput, RaftRole, StepError};
+use tidegate_sync::raft::{DriveOutput, RaftRole, StepError, StoreError};
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -104,6 +104,8 @@ pub(super) struct RaftWorld {
     pub(super) latest_fault_id: u64,
     /// No other fault is injected before this time, so that a staged contested election can play out.
     pub(super) faults_paused_until: u64,
+    /// The member whose disk has returned to an earlier state. Raft's invariants do not hold for it.
+    pub(super) reverted: Option<NodeId>,
 }
 
 impl RaftWorld {
@@ -139,6 +141,7 @@ impl RaftWorld {
             in_fault_phase: false,
             latest_fault_id: 0,
             faults_paused_until: 0,
+            reverted: None,
         };
         world.add_node(founder);
         Ok(world)
@@ -239,7 +242,12 @@ impl RaftWorld {
                 node.received_snapshot = is_snapshot(&message);
                 match raft.step(&message, from) {
                     Ok(()) | Err(StepError::SenderRemoved(_) | StepError::Busy) => {}
-                    Err(e @ (StepError::EntriesLost { .. } | StepError::Snapshot(_))) => {
+                    Err(_) if self.reverted == Some(to) => {}
+                    Err(
+                        e @ (StepError::EntriesLost { .. }
+                        | StepError::HistoryDiffers { .. }
+                        | StepError::Snapshot(_)),
+                    ) => {
                         return Err(format!("node {to} on a message of node {from}: {e}"));
                     }
                     Err(_) => self.counts.messages_rejected += 1,
@@ -279,6 +287,10 @@ impl RaftWorld {
                 self.crash(id);
                 Ok(())
             }
+            Err(StoreError::Reverted { .. }) => {
+                node.crash(&mut self.rng, &mut self.counts);
+                Ok(())
+            }
             Err(e) => Err(format!("node {id}: {e}")),
             Ok(out) if node.crash_before_send && !out.outgoing_messages.is_empty() => {
                 self.counts.crashes_before_sending += 1;
@@ -295,7 +307,7 @@ impl RaftWorld {
             voted |= message.len() < 64 && grants_vote(&message);
             self.send(id, to, SimPacket::Raft(message));
         }
-        if out.role_changed || out.state_changed {
+        if (out.role_changed || out.state_changed) && self.reverted != Some(id) {
             self.check_node(id)?;
         }
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };

@@ -19,7 +19,7 @@ const SEED_COUNT: &str = "200";
 /// Each injected bug, with the simulation that must detect it, a part of the violation that it must report, and
 /// the seed to try first. An outdated seed only makes the test slower.
 const INJECTED_BUGS: [(&str, InjectedBug, &str, u64); 15] = [
-    ("members", InjectedBug::AckBeforeFsync, "but the node had acknowledged entries", 1),
+    ("members", InjectedBug::AckBeforeFsync, "has lost committed Raft log entries", 1),
     ("members", InjectedBug::VoteForgotten, "both lead in term", 16),
     ("members", InjectedBug::MembershipAtAppend, "but Raft's are", 1),
     ("sessions", InjectedBug::TcpStateOverwritten, "nodes disagree on the state", 2),

@@ -140,9 +140,16 @@ pub fn rejoin_as_new_member(lab: &TestLab, member: LabMember<'_>, expected_id: u
     let dir = &member.plan().cluster_dir;
     std::fs::rename(dir, dir.with_extension(format!("before-{expected_id}"))).unwrap();
     member.start(&StopFlag::default()).unwrap();
-    member.join_cluster(&lab.member(1).create_token(member).unwrap()).unwrap();
+    member
+        .join_cluster(&lab.member(if member.number() == 1 { 2 } else { 1 }).create_token(member).unwrap())
+        .unwrap();
     wait_converged(lab);
     assert_eq!(cluster_view(member).unwrap()["node_id"], expected_id);
+}
+
+/// Returns true if the member's status has the condition with this code.
+pub fn has_condition(member: LabMember<'_>, code: &str) -> bool {
+    member.status().unwrap()["conditions"].as_array().unwrap().iter().any(|it| it["code"] == code)
 }
 
 /// Waits until a member reports the non-member state `state` and advises joining again.

@@ -21,6 +21,7 @@ mod cluster_identity;
 mod cluster_limits;
 mod cluster_policy;
 mod cluster_quorum;
+mod cluster_revert;
 mod cluster_store;
 mod demo;
 mod diagnostics;

@@ -204,6 +204,12 @@ fn upgrade_member(lab: &TestLab, number: u32, binary: &Path) {
     member.wait_ready(&StopFlag::default()).unwrap();
     wait_converged(lab);
     wait_in_sync(lab);
+    for status in lab.members().map(|it| it.status().unwrap().to_string()) {
+        assert!(
+            !status.contains("state_differs") && !status.contains("lost committed"),
+            "false alarm: {status}"
+        );
+    }
 }
 
 /// Returns the binaries of the previous and the current release.

@@ -106,6 +106,10 @@ pub enum Condition {
     WitnessWithoutCluster,
     /// The member was removed or fenced, or its store has failed.
     OutOfRaft(String),
+    /// Two members disagree on what the cluster has committed, because one [was reverted](../operating/cluster.md#a-member-was-reverted).
+    StateDiffers {
+        peer: String,
+    },
     /// The member cannot reach a majority of the voters.
     NoQuorum(String),
     /// Another member is unreachable.
@@ -468,6 +472,18 @@ impl Condition {
             Self::OutOfRaft(text) => {
                 reported("out_of_raft", Warning, Stale, text, "run `tidegate cluster status`")
             }
+            Self::StateDiffers { peer } => reported(
+                "state_differs",
+                Critical,
+                Nothing,
+                &format!(
+                    "this member and {peer} disagree on the committed policy, blocks or other cluster state, probably \
+                     because a disk was reverted to a snapshot. Stop the daemon of the member whose state is to go. On \
+                     a node that stays, run `tidegate cluster remove`, or `tidegate cluster recover --force` if it has \
+                     no quorum. Then move the stopped member's cluster directory aside, and join it again"
+                ),
+                "rejoin one of them",
+            ),
             Self::NoQuorum(text) => {
                 reported("no_quorum", Warning, Nothing, text, "restore the missing voters")
             }
@@ -640,8 +656,8 @@ impl Condition {
             Self::Issue(issue) => {
                 let IssueProperties { code, severity, remedy, .. } = issue.properties();
                 // `PortDown` and `OutOfRaft` have the details of these issues.
-                let is_duplicate: bool =
-                    issue.failed_port().is_some() || *issue == ReadinessIssue::RaftStoreFailed;
+                let is_duplicate: bool = issue.failed_port().is_some()
+                    || matches!(issue, ReadinessIssue::RaftStoreFailed | ReadinessIssue::ChangesLost);
                 let message: String = match issue.accept_command_argument() {
                     Some(name) => format!("{issue} (if this is intended, run `tidegate node accept {name}`)"),
                     None => issue.to_string(),

@@ -99,6 +99,8 @@ pub enum ReadinessIssue {
     OldPolicy,
     /// The node has missed an operator's change to a block or an address list.
     OldLists,
+    /// The node has [lost committed changes](../operating/cluster.md#a-member-was-reverted), and has left Raft.
+    ChangesLost,
     /// The Raft store has failed, so the node receives no further updates. It recovers within seconds once a
     /// full disk has free space. Any other disk fault needs a restart of the daemon.
     #[serde(rename = "no_store")]
@@ -222,6 +224,7 @@ impl ReadinessIssue {
             Self::OldLists => {
                 ("old_lists", Warning, Failure, "check the disk and the links to the other members")
             }
+            Self::ChangesLost => ("changes_lost", Warning, Failure, "run `tidegate status` on the node"),
             Self::RaftStoreFailed => ("no_store", Warning, Minor, "check the disk"),
             Self::MonitorHoldDown => ("failed_lately", Hidden, Transient, "wait for `hold_s`"),
             Self::MonitorsFailing { .. } => {
@@ -387,6 +390,9 @@ impl fmt::Display for ReadinessIssue {
             ReadinessIssue::OldLists => {
                 f.write_str("the node has missed a change to the blocks or address lists")
             }
+            ReadinessIssue::ChangesLost => f.write_str(
+                "the node has lost committed changes (`tidegate status` on the affected node shows the recovery)",
+            ),
             ReadinessIssue::RaftStoreFailed => f.write_str(
                 "the node cannot save cluster data to disk, so it receives no policy updates. Check whether \
                  its disk is full or faulty",

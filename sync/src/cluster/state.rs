@@ -293,6 +293,10 @@ impl ClusterState {
         self.outcomes.get(id)
     }
 
+    pub(crate) fn last_request_id(&self) -> Option<RequestId> {
+        self.outcome_order.back().copied()
+    }
+
     /// Serializes the state in the current cluster format. Each format appends its new fields after those of
     /// the earlier formats.
     pub fn to_bytes(&self) -> Vec<u8> {

@@ -91,9 +91,9 @@ impl<S: RaftLogStore> RaftMember<S> {
         let mut ready = self.raw_node.ready();
         for message in ready.take_messages() {
             match out.outgoing_messages.is_empty() {
-                true => send_early(NodeId(message.to), message.encode_to_vec()),
+                true => send_early(NodeId(message.to), self.encode_message(&message)),
                 // Preserve the order: queue behind the messages from the previous `Ready`.
-                false => queue_messages(vec![message], out),
+                false => self.queue_messages(vec![message], out),
             }
         }
         let snapshot = Some(ready.snapshot()).filter(|s| !s.is_empty());
@@ -118,11 +118,11 @@ impl<S: RaftLogStore> RaftMember<S> {
             out.state_changed = true;
         }
         inject_early_membership_change(self, ready.entries());
-        queue_messages(ready.take_persisted_messages(), out);
+        self.queue_messages(ready.take_persisted_messages(), out);
         self.queue_read_indices(ready.take_read_states());
         let mut committed = ready.take_committed_entries();
         let mut light_ready = self.raw_node.advance_append(ready);
-        queue_messages(light_ready.take_messages(), out);
+        self.queue_messages(light_ready.take_messages(), out);
         if light_ready.commit_index().is_some() {
             // raft-rs does not require the commit index to be persisted, but a node that restarts without
             // peers needs it to apply its committed entries.
@@ -145,6 +145,10 @@ impl<S: RaftLogStore> RaftMember<S> {
             self.apply_entries(&committed, out)?;
         }
         Ok(self.applied_cluster_state().map_or(0, |s| s.applied_index))
+    }
+
+    fn queue_messages(&self, messages: Vec<Message>, out: &mut DriveOutput) {
+        out.outgoing_messages.extend(messages.iter().map(|m| (NodeId(m.to), self.encode_message(m))));
     }
 
     fn queue_read_indices(&mut self, states: Vec<ReadState>) {
@@ -273,10 +277,6 @@ impl<S: RaftLogStore> RaftMember<S> {
         self.raw_node.mut_store().evict_through(applied.saturating_sub(thresholds.applied_entry_count / 4));
         Ok(())
     }
-}
-
-fn queue_messages(messages: Vec<Message>, out: &mut DriveOutput) {
-    out.outgoing_messages.extend(messages.into_iter().map(|m| (NodeId(m.to), m.encode_to_vec())));
 }
 
 /// Injects [`InjectedBug::MembershipAtAppend`] if enabled: membership changes take effect when they are

@@ -10,6 +10,7 @@ mod drive;
 mod entry;
 mod housekeeping;
 mod injected_bugs;
+mod lost_changes;
 mod member;
 mod memory;
 mod mirror;

@@ -1,5 +1,6 @@
 //! The interface to a member's durable Raft storage.
 
+use crate::cluster::NodeId;
 use raft::Storage;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
@@ -64,4 +65,10 @@ pub enum StoreError {
     /// The stored data is corrupt.
     #[error("the cluster database (Raft store) is damaged: {0}")]
     Corrupt(String),
+    /// The store is consistent, but a peer has shown that it has lost committed changes.
+    #[error(
+        "it has lost committed changes that node {shown_by} has, probably because its disk was reverted to a \
+         snapshot or an older copy"
+    )]
+    Reverted { shown_by: NodeId },
 }

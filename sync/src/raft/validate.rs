@@ -42,18 +42,12 @@ pub enum StepError {
     /// The message's fields contradict each other or the local state.
     #[error("invalid message: {0}")]
     InvalidMessage(&'static str),
-    /// The leader's commit index shows that this node has lost entries that it had acknowledged.
-    #[error(
-        "this node's Raft store has lost data: its Raft log ends at entry {last}, but the node had \
-         acknowledged entries up to {counted}. Remove this node from the cluster and join it again with an \
-         empty cluster directory"
-    )]
-    EntriesLost {
-        /// An index that this node had acknowledged.
-        counted: u64,
-        /// The last index in the local log.
-        last: u64,
-    },
+    /// A firewall node has shown that this member has lost committed entries. The member stops.
+    #[error("this node has lost committed Raft log entries at or before entry {index}")]
+    EntriesLost { index: u64 },
+    /// Like `EntriesLost`, but the sender is not known to be a firewall node, and is not trusted to stop a member.
+    #[error("the sender claims committed Raft log entries that this node lacks, at or before entry {index}")]
+    HistoryDiffers { index: u64 },
     /// The entry at the given index cannot be decoded by this release.
     #[error("cannot read Raft log entry {0}: {1}")]
     UnreadableEntry(u64, EntryError),
@@ -85,12 +79,17 @@ impl<S: RaftLogStore> RaftMember<S> {
     ///
     /// # Errors
     /// Fails if the message is invalid or cannot be accepted in the current state. The state is then
-    /// unchanged.
+    /// unchanged, except after [`StepError::EntriesLost`].
     pub fn step(&mut self, message: &[u8], from: NodeId) -> Result<(), StepError> {
         if let Some(error) = &self.store_error {
             return Err(StepError::Stopped(error.clone()));
         }
-        let message = decode_and_validate(self, message, from)?;
+        let message = decode_and_validate(self, message, from).inspect_err(|error| {
+            if matches!(error, StepError::EntriesLost { .. }) {
+                // The member may also have forgotten its votes, so it must not vote or acknowledge again.
+                self.store_error = Some(StoreError::Reverted { shown_by: from });
+            }
+        })?;
         self.last_seen_tick_by_peer.insert(from, self.current_tick);
         // The remaining raft-rs errors, such as a response from a removed peer, are harmless.
         let _ = self.raw_node.step(message);
@@ -116,9 +115,16 @@ fn decode_and_validate<S: RaftLogStore>(
     }
     let kind = MessageType::from_i32(message.msg_type).ok_or(StepError::UnexpectedType(message.msg_type))?;
     check_indices_and_terms(member, &message, kind)?;
+    if let Some(index) = member.lost_index_shown_by(&message, bytes) {
+        let is_trusted = member.applied_cluster_state().is_none_or(|s| s.firewall_nodes().contains(&from));
+        return Err(if is_trusted {
+            StepError::EntriesLost { index }
+        } else {
+            StepError::HistoryDiffers { index }
+        });
+    }
     match kind {
         MessageType::MsgAppend => check_append(&message)?,
-        MessageType::MsgHeartbeat => check_heartbeat(member, &message)?,
         MessageType::MsgSnapshot => check_snapshot(member, &message)?,
         MessageType::MsgAppendResponse => check_append_response(member, &message)?,
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
@@ -127,6 +133,7 @@ fn decode_and_validate<S: RaftLogStore>(
         // This node would campaign immediately, but raft-rs requires a candidate's log to be persisted.
         MessageType::MsgTimeoutNow if member.has_unpersisted_log() => return Err(StepError::Busy),
         MessageType::MsgTimeoutNow
+        | MessageType::MsgHeartbeat
         | MessageType::MsgHeartbeatResponse
         | MessageType::MsgRequestVote
         | MessageType::MsgRequestVoteResponse
@@ -189,15 +196,6 @@ fn check_append(m: &Message) -> Result<(), StepError> {
     Ok(())
 }
 
-fn check_heartbeat<S: RaftLogStore>(member: &RaftMember<S>, m: &Message) -> Result<(), StepError> {
-    let raft = &member.raw_node.raft;
-    let last = raft.raft_log.last_index();
-    match m.term >= raft.term && m.commit > last {
-        true => Err(StepError::EntriesLost { counted: m.commit, last }),
-        false => Ok(()),
-    }
-}
-
 fn check_snapshot<S: RaftLogStore>(member: &RaftMember<S>, m: &Message) -> Result<(), StepError> {
     let snapshot = m.snapshot.as_ref().ok_or(StepError::InvalidMessage("the snapshot is missing"))?;
     let meta = snapshot.get_metadata();
@@ -225,7 +223,7 @@ fn check_append_response<S: RaftLogStore>(member: &RaftMember<S>, m: &Message) -
     let raft = &member.raw_node.raft;
     let last = raft.raft_log.last_index();
     let is_leader_of_term = raft.state == StateRole::Leader && m.term == raft.term;
-    match is_leader_of_term && ((!m.reject && m.index > last) || m.commit > last || m.reject_hint > last) {
+    match is_leader_of_term && ((!m.reject && m.index > last) || m.reject_hint > last) {
         true => {
             Err(StepError::InvalidMessage("the response refers to an index beyond the end of the Raft log"))
         }

@@ -37,6 +37,9 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
     conditions.extend(node.problems.conditions());
     if let Some(cluster) = node.core.membership.cluster() {
         conditions.extend(
+            cluster.members_with_different_state().into_iter().map(|peer| Condition::StateDiffers { peer }),
+        );
+        conditions.extend(
             cluster
                 .non_local_listen_addresses()
                 .into_iter()

@@ -12,6 +12,7 @@
 //! | `server_ranking` | Moves DNS servers that time out to the end |
 //! | `retired` | Discards addresses that have aged out of DNS, once no session uses them |
 //! | `lag` | Detects that this node has missed an operator's change |
+//! | `reverted` | Hands over the blocks of a node that has lost committed changes |
 
 mod dns;
 mod edits;
@@ -21,6 +22,7 @@ mod host_schedule;
 mod hosts;
 mod lag;
 pub(crate) mod retired;
+mod reverted;
 mod server_ranking;
 
 pub(crate) use edits::{EditQueue, ListEditor, propose_changes};
@@ -60,6 +62,7 @@ pub(crate) async fn run_list_tasks(
     tokio::join!(
         track_committed_lists(&core),
         propose_pending_changes(&core, &replication),
+        reverted::hand_over_blocks(&core, &replication),
         queue.commit_queued_changes(&core),
         lag::monitor_missed_changes(&core, &replication),
         retired::forget_unused_periodically(&core, &replication, &editor),

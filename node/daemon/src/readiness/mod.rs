@@ -317,10 +317,15 @@ pub(crate) fn issues_by_node(node: &Node) -> BTreeMap<u64, Vec<ReadinessIssue>> 
 fn self_detected_issues(node: &Node) -> Vec<ReadinessIssue> {
     let mut issues = Vec::new();
     let Some(cluster) = node.core.membership.cluster() else { return issues };
-    if matches!(*cluster.subscribe_membership_state().borrow(), MembershipState::StoreFailed { .. }) {
+    if matches!(
+        *cluster.subscribe_membership_state().borrow(),
+        MembershipState::StoreFailed { has_lost_changes: false, .. }
+    ) {
         issues.push(ReadinessIssue::RaftStoreFailed);
     }
-    if node.core.address_lists.has_missed_changes() {
+    if cluster.has_lost_changes() {
+        issues.push(ReadinessIssue::ChangesLost);
+    } else if node.core.address_lists.has_missed_changes() {
         issues.push(ReadinessIssue::OldLists);
     }
     let policy = node.core.policy.active_policy();

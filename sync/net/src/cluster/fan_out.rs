@@ -12,6 +12,8 @@ use tidegate_sync::format::Format;
 
 /// Allowance for network delay, added to the timeout that a request gives the peer.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(500);
+/// Interval at which the members' states are compared even if nobody runs `status`, so that the metrics show a difference.
+const STATE_COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs `query` concurrently for every member that matches `is_selected`, including this node. Returns each
 /// member's ID, name and result.
@@ -98,12 +100,12 @@ pub(crate) async fn wait_policy_enforced(
         .collect()
 }
 
-/// Collects a status report from every member.
+/// Collects a status report from every member, and records which of them hold a different state.
 pub(crate) async fn collect_status_reports(
     shared: &Arc<SharedMemberState>,
     time_limit: Duration,
 ) -> Vec<(NodeId, String, Result<NodeReport, String>)> {
-    query_members(
+    let reports = query_members(
         shared,
         |_| true,
         |id| async move {
@@ -116,7 +118,29 @@ pub(crate) async fn collect_status_reports(
             }
         },
     )
-    .await
+    .await;
+    let answers = reports.iter().filter_map(|(id, _, report)| Some((*id, report.as_ref().ok()?)));
+    if let Some((_, own)) = answers.clone().find(|(id, _)| *id == shared.id) {
+        let mut differing = tidegate_util::lock(&shared.peers_with_different_state);
+        // A joining member has only a placeholder, at index 0.
+        for (id, report) in
+            answers.filter(|(_, it)| it.applied_index == own.applied_index && it.applied_index > 0)
+        {
+            if report.state_sha256 == own.state_sha256 {
+                differing.remove(&id);
+            } else if report.build == own.build {
+                differing.insert(id);
+            }
+        }
+    }
+    reports
+}
+
+pub(crate) async fn compare_states_periodically(shared: Arc<SharedMemberState>) {
+    loop {
+        tokio::time::sleep(STATE_COMPARISON_INTERVAL).await;
+        collect_status_reports(&shared, Duration::from_secs(5)).await;
+    }
 }
 
 /// Collects the index of each member's last applied log entry. A status report has it too, but must hash the

@@ -254,6 +254,20 @@ impl LocalClusterMember {
         fan_out::collect_status_reports(&self.member_handle.shared, timeout).await
     }
 
+    /// Returns the names of the members whose cluster state contradicts this member's.
+    pub fn members_with_different_state(&self) -> Vec<String> {
+        let shared = &self.member_handle.shared;
+        let (state, differing) =
+            (shared.cluster_state(), tidegate_util::lock(&shared.peers_with_different_state));
+        differing.iter().filter_map(|id| Some(state.members.get(id)?.name.clone())).collect()
+    }
+
+    /// Returns true if Raft has stopped because a peer has shown that this member has lost committed changes.
+    pub fn has_lost_changes(&self) -> bool {
+        let state = self.member_handle.shared.membership_state.borrow();
+        matches!(*state, MembershipState::StoreFailed { has_lost_changes: true, .. })
+    }
+
     /// Returns the index of each member's last applied log entry, sorted by node ID.
     pub async fn collect_applied_indices(
         &self,

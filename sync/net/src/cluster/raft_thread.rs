@@ -16,7 +16,7 @@ use tidegate_sync::cluster::{ClusterState, Command, NodeId, Proposal, RequestId}
 use tidegate_sync::raft::{
     DriveOutput, RaftConfig, RaftMember, RaftOpenError, RaftRole, RaftStatus, ReadId, StepError, StoreError,
 };
-use tidegate_util::unix_ms;
+use tidegate_util::{lock, unix_ms};
 use tokio::sync::oneshot;
 
 /// Capacity of the Raft thread's input queue.
@@ -55,7 +55,7 @@ impl Drop for ThreadExitGuard {
             let message = "the Raft thread crashed. This node keeps forwarding with the last agreed policy, \
                            but cannot vote or accept changes. Restart the daemon, and include its log in a \
                            bug report";
-            self.0.mark_store_failed(message.to_owned());
+            self.0.mark_store_failed(message.to_owned(), false);
         }
         self.0.clear_raft_status();
     }
@@ -68,9 +68,6 @@ pub(crate) struct RaftThread {
     input_receiver: Receiver<RaftInput>,
     pending_reads: BTreeMap<ReadId, oneshot::Sender<Arc<ClusterState>>>,
     last_read_id: u64,
-    /// Set when a message from the leader shows that the store has lost acknowledged entries. The thread then
-    /// exits.
-    lost_log_entries_error: Option<StoreError>,
     /// The request ID and time of the pending housekeeping proposal, if any. The leader makes these proposals
     /// by itself, for example to change the voters.
     pending_housekeeping_proposal: Option<(RequestId, Instant)>,
@@ -92,7 +89,6 @@ impl RaftThread {
             input_receiver,
             pending_reads,
             last_read_id: 0,
-            lost_log_entries_error: None,
             pending_housekeeping_proposal,
             next_tick,
         };
@@ -107,9 +103,7 @@ impl RaftThread {
                 break;
             }
             self.run_due_ticks();
-            let result =
-                self.lost_log_entries_error.take().map_or_else(|| self.process_pending_raft_work(), Err);
-            if let Err(error) = result {
+            if let Err(error) = self.process_pending_raft_work() {
                 report_store_failure(&self.shared, &error);
                 if !matches!(error, StoreError::Full(_)) {
                     break;
@@ -154,14 +148,8 @@ impl RaftThread {
             RaftInput::Step { from, message } => {
                 if let Err(error) = self.raft_member.step(&message, from) {
                     increment(&self.shared.counters.messages_refused);
-                    if let StepError::EntriesLost { counted, last } = error {
-                        // The node may have forgotten votes and acknowledged entries, so it must not vote or
-                        // acknowledge again.
-                        self.lost_log_entries_error = Some(StoreError::Corrupt(format!(
-                            "Raft log entries are missing, probably because the Raft store was replaced \
-                             with an older copy. The Raft log ends at entry {last}, but this node had \
-                             acknowledged entries up to {counted} to the Raft leader (node {from})"
-                        )));
+                    if matches!(error, StepError::HistoryDiffers { .. }) {
+                        lock(&self.shared.peers_with_different_state).insert(from);
                     }
                     if let Some(suppressed) = self.shared.try_acquire_log_suffix(&format!("step from {from}"))
                     {
@@ -334,10 +322,11 @@ fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
         StoreError::Full(_) => "free up disk space; the node then recovers by itself",
         _ => crate::store::suggested_fix(error),
     };
-    shared.mark_store_failed(format!(
+    let message = format!(
         "{error}. This node keeps forwarding with the last agreed policy, but cannot vote or accept \
          changes. To fix this, {fix}"
-    ));
+    );
+    shared.mark_store_failed(message, matches!(error, StoreError::Reverted { .. }));
 }
 
 /// Discards all input until the store can be reopened. Returns `None` if the member stops, or if the store has

@@ -108,6 +108,7 @@ pub(crate) fn start_member(params: MemberStartParams) -> Result<LocalClusterMemb
     shared.spawn(renew::maintain_certificate(shared.clone()));
     shared.spawn(ca_rotation::track_ca_changes(shared.clone()));
     shared.spawn(addresses::propose_address_changes(shared.clone()));
+    shared.spawn(super::fan_out::compare_states_periodically(shared.clone()));
     let thread = RaftThread::spawn(member, shared.clone(), input)
         .map_err(|e| MemberOpenError::Store(format!("cannot start the Raft thread: {e}")))?;
     let handle = MemberHandle { shared, raft_thread: Mutex::new(Some(thread)) };
@@ -158,6 +159,7 @@ fn build_shared_state(
         counters: AtomicConnectionCounters::default(),
         log_limiter: LogRateLimiter::new(LOG_RATE_LIMIT_INTERVAL),
         state_digest_cache: StateDigestCache::default(),
+        peers_with_different_state: Mutex::default(),
         certificate_renewal_error: Mutex::new(None),
         certificate_renewal_lock: tokio::sync::Mutex::new(()),
         ca_change_lock: tokio::sync::Mutex::default(),

@@ -208,6 +208,8 @@ pub enum MembershipState {
     StoreFailed {
         /// A description of the failure and how to fix it.
         message: String,
+        /// True if the store works, but lacks changes that it once had.
+        has_lost_changes: bool,
     },
 }
 
@@ -232,7 +234,9 @@ impl std::fmt::Display for MembershipState {
                  rebuilt the cluster without it (recovery generation {cluster_generation}; this node has {own_generation}). Move \
                  this node's cluster directory aside and join again with a new token"
             ),
-            MembershipState::StoreFailed { message } => write!(f, "Raft has stopped on this node: {message}"),
+            MembershipState::StoreFailed { message, .. } => {
+                write!(f, "Raft has stopped on this node: {message}")
+            }
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::quic::hello::Hello;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use quinn::Connection;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,6 +78,8 @@ pub(crate) struct SharedMemberState {
     pub(crate) counters: AtomicConnectionCounters,
     pub(crate) log_limiter: LogRateLimiter,
     pub(crate) state_digest_cache: StateDigestCache,
+    /// The peers whose cluster state has contradicted this member's, and has not matched it since.
+    pub(crate) peers_with_different_state: Mutex<BTreeSet<NodeId>>,
     pub(crate) certificate_renewal_error: Mutex<Option<String>>,
     /// Serialises certificate renewals.
     pub(crate) certificate_renewal_lock: tokio::sync::Mutex<()>,
@@ -299,9 +301,9 @@ impl SharedMemberState {
     }
 
     /// Logs and records a failure that keeps the node out of Raft.
-    pub(crate) fn mark_store_failed(&self, message: String) {
+    pub(crate) fn mark_store_failed(&self, message: String, has_lost_changes: bool) {
         tracing::error!("{message}");
-        self.set_state_unless_excluded(MembershipState::StoreFailed { message });
+        self.set_state_unless_excluded(MembershipState::StoreFailed { message, has_lost_changes });
     }
 
     pub(crate) fn mark_store_recovered(&self) {

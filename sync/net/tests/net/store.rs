@@ -53,7 +53,7 @@ fn outdated_store_copy_stops_member() {
     let mut failure_message = String::new();
     wait_until("the member stops", || {
         match nodes[follower].cluster().subscribe_membership_state().borrow().clone() {
-            MembershipState::StoreFailed { message } => {
+            MembershipState::StoreFailed { message, has_lost_changes: true } => {
                 failure_message = message;
                 true
             }

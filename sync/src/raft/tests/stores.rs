@@ -58,7 +58,36 @@ fn wiped_store_is_detected() {
     let in_flight: Vec<_> = cluster.in_flight.drain(..).filter(|(_, to, _)| *to == follower).collect();
     let node = cluster.nodes.get_mut(&follower).unwrap();
     let refused = in_flight.iter().filter_map(|(from, _, m)| node.step(m, *from).err());
-    assert!(refused.into_iter().any(|e| matches!(e, StepError::EntriesLost { last: 0, .. })));
+    assert!(refused.into_iter().any(|e| matches!(e, StepError::EntriesLost { .. })));
+}
+
+/// The reverted voter leads in a term that it has used before, so indices and terms match although the entries differ.
+#[test]
+fn only_a_node_can_stop_a_reverted_leader() {
+    for role in [Role::Node, Role::Witness] {
+        let mut cluster = RaftTestCluster::with_members(1);
+        cluster.join(N2, role);
+        let snapshot = cluster.nodes[&N1].store().clone();
+        for text in ["lost", "other"] {
+            cluster.open_member(N1, snapshot.clone());
+            cluster.run_ticks(40);
+            cluster.apply_policy(0, text);
+            cluster.isolated.insert(N2);
+        }
+        (0..2).for_each(|_| cluster.nodes.get_mut(&N1).unwrap().tick());
+        cluster.drive(N1);
+        let (.., heartbeat) = cluster.in_flight.pop_back().unwrap();
+        cluster.nodes.get_mut(&N2).unwrap().step(&heartbeat, N1).unwrap();
+        cluster.drive(N2);
+        let (.., response) = cluster.in_flight.pop_back().unwrap();
+        let leader = cluster.nodes.get_mut(&N1).unwrap();
+        let index = leader.status().last_index;
+        let expected = match role {
+            Role::Node => (StepError::EntriesLost { index }, Some(StoreError::Reverted { shown_by: N2 })),
+            Role::Witness => (StepError::HistoryDiffers { index }, None),
+        };
+        assert_eq!((leader.step(&response, N2).unwrap_err(), leader.drive().err()), expected);
+    }
 }
 
 #[test]

@@ -1,0 +1,113 @@
+//! Tests a pair whose only voter returns to an earlier state of its disk, and the recovery that `status` advises.
+
+use std::time::Duration;
+
+use tidegate_lab::lab::Routing;
+use tidegate_lab::sys::{StopFlag, run};
+use tidegate_lab::traffic::connect;
+use tidegate_sync::raft::{RaftConfig, RaftMember, bootstrap_store};
+use tidegate_sync_net::store::RaftStore;
+
+use crate::common::cluster::{
+    apply_policy, cluster_view, has_condition, numbered_policy, rejoin_as_new_member, wait_converged,
+};
+use crate::common::ha_pair::{active_node, make_active};
+use crate::common::lists::{DENIED_TIMEOUT, list_blocks};
+use crate::common::replication::{start_synced_cluster, wait_in_sync};
+use crate::common::{TestLab, WAIT_TIMEOUT, wait_until};
+
+/// The voter loses a block of the client's IPv4 address, and commits `blocks_while_alone` others before it meets its peer.
+fn check_revert(name: &str, blocks_while_alone: usize) {
+    let lab = start_synced_cluster(name, 2, |spec| spec.routing = Routing::Virtual);
+    let (voter, learner, stop) = (lab.member(1), lab.member(2), StopFlag::default());
+    let directory = voter.plan().cluster_dir.display().to_string();
+    let snapshot = format!("{directory}.snapshot");
+    voter.terminate().unwrap();
+    run("cp", &["-a", &directory, &snapshot]).unwrap();
+    voter.start(&stop).unwrap();
+    wait_converged(&lab);
+    wait_in_sync(&lab);
+    let _server = lab.open_streams(lab.server_v4(7000), 1, Duration::from_secs(1));
+    let is_client_blocked = || connect(&lab.client(), lab.server_v4(7000), DENIED_TIMEOUT).is_err();
+    voter.json(&["--yes", "block", &lab.plan().client.ipv4]).unwrap();
+    wait_converged(&lab);
+
+    voter.terminate().unwrap();
+    std::fs::remove_dir_all(&directory).unwrap();
+    std::fs::rename(&snapshot, &directory).unwrap();
+    if blocks_while_alone == 0 {
+        voter.spawn().unwrap();
+    } else {
+        let applied_index = |member| cluster_view(member).unwrap()["applied_index"].as_u64().unwrap();
+        let learners_index = applied_index(learner);
+        learner.terminate().unwrap();
+        voter.start(&stop).unwrap();
+        wait_until("the voter forwards alone, without the block", || !is_client_blocked());
+        for host in 1..=blocks_while_alone {
+            voter.json(&["block", &format!("198.51.100.{host}")]).unwrap();
+        }
+        assert!(applied_index(voter) > learners_index);
+        learner.start(&stop).unwrap();
+    }
+    wait_until("status advises a recovery", || {
+        voter.status().is_ok_and(|it| it.to_string().contains("run `tidegate cluster recover --force` there"))
+    });
+    wait_in_sync(&lab);
+    wait_until("the learner is active", || lab.members().all(|it| active_node(it) == Some(2)));
+    assert!(is_client_blocked());
+    assert!(apply_policy(voter, &numbered_policy(1), &[]).is_err());
+    voter.json(&["block", "192.0.2.1"]).unwrap();
+    assert_eq!(list_blocks(voter).len(), blocks_while_alone + 1);
+    wait_until("the learner has all blocks", || list_blocks(learner).len() == blocks_while_alone + 2);
+
+    let streams = lab.open_streams(lab.server_v6(7001), 5, Duration::from_millis(100));
+    recover_without_voter(&lab);
+    make_active(&lab, 1);
+    streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
+    assert!(is_client_blocked());
+    wait_until("the new member has all blocks", || list_blocks(voter).len() == blocks_while_alone + 2);
+}
+
+fn recover_without_voter(lab: &TestLab) {
+    wait_until("the learner has no quorum", || cluster_view(lab.member(2)).unwrap()["quorum"] == false);
+    lab.member(2).json(&["--yes", "cluster", "recover", "--force"]).unwrap();
+    if !lab.member(1).has_exited() {
+        lab.member(1).terminate().unwrap();
+    }
+    rejoin_as_new_member(lab, lab.member(1), 3);
+    wait_until("status is ok", || lab.members().all(|it| it.tidegate(&["status"]).unwrap().success));
+}
+
+/// Fails if the reverted voter keeps committing, or if the recovery loses a block or a connection.
+#[lab_test]
+fn reverted_voter_stops() {
+    check_revert("revert", 0);
+}
+
+/// Fails if a longer log hides the loss, if the voter keeps its group, or if its own blocks are lost.
+#[lab_test]
+fn reverted_voter_stops_after_overtaking_its_peer() {
+    check_revert("overtake", 3);
+}
+
+/// Changes the learner's state in a way that the Raft log does not show. Fails if `status` stays ok.
+#[lab_test]
+fn different_state_degrades_both_members() {
+    let lab = start_synced_cluster("differ", 2, |_| ());
+    let learner = lab.member(2);
+    learner.json(&["block", "192.0.2.1"]).unwrap();
+    wait_converged(&lab);
+    learner.terminate().unwrap();
+    let store = RaftStore::open_file(&learner.plan().cluster_dir.join("raft.redb")).unwrap();
+    let mut raft = RaftMember::open(RaftConfig::new(tidegate_sync::cluster::NodeId(2), 0), store).unwrap();
+    raft.drive().unwrap();
+    let (mut state, term) = ((**raft.applied_cluster_state().unwrap()).clone(), raft.status().term);
+    state.address_lists.blocked_prefixes = Default::default();
+    let mut store = raft.into_store();
+    bootstrap_store(&mut store, &state, term).unwrap();
+    store.close().unwrap();
+    learner.start(&StopFlag::default()).unwrap();
+    wait_until("both report the difference", || lab.members().all(|it| has_condition(it, "state_differs")));
+    lab.member(1).terminate().unwrap();
+    recover_without_voter(&lab);
+}
