@@ -11,7 +11,8 @@ use tidegate_lab::sys::{StopFlag, run};
 use tidegate_lab::traffic::{NumberedFlow, connect};
 
 use crate::common::cluster::{
-    apply_policy, apply_policy_with_retry, cluster_view, numbered_policy, wait_converged, wait_enforced,
+    apply_policy, apply_policy_with_retry, cluster_view, has_condition, numbered_policy, wait_converged,
+    wait_enforced,
 };
 use crate::common::lists::{DENIED_TIMEOUT, list_blocks};
 use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
@@ -222,6 +223,24 @@ fn pair_works_on_stalled_disk() {
     let lab = start_lab("stall2", |spec| (spec.nodes, spec.clustered, spec.capacity) = (2, false, 10_000));
     let (disk, _flow) = form_cluster_on_disk(&lab, lab.member(1), TestDisk::mount);
     check_stalled_disk(&lab, &disk);
+}
+
+/// Fails if the write of a new certificate stops the network thread, or if `status` names the disk only for a block.
+#[lab_test]
+fn certificate_waits_for_stalled_disk_alone() {
+    let lab = start_lab("stall3", |spec| (spec.nodes, spec.clustered, spec.capacity) = (2, false, 10_000));
+    let (disk, _flow) = form_cluster_on_disk(&lab, lab.member(2), TestDisk::mount);
+    disk.set_stalled(true).unwrap();
+    let mut rotate =
+        lab.member(1).command(&["cluster", "rotate"]).unwrap().stdout(Stdio::null()).spawn().unwrap();
+    wait_until("status names the disk", || has_condition(lab.member(2), "disk_stalled"));
+    let _streams = lab.open_streams(lab.server_v4(7000), 1, Duration::from_millis(100));
+    wait_until("the peer has the session", || {
+        !lab.member(1).sessions(&["--local", "--protocol", "tcp"]).unwrap().is_empty()
+    });
+    disk.set_stalled(false).unwrap();
+    rotate.wait().unwrap();
+    wait_until("the disk works", || !has_condition(lab.member(2), "disk_stalled"));
 }
 
 /// Fails if a command returns before its state file and that file's directory are synced.

@@ -3,7 +3,6 @@
 use crate::ageing::AgeingManager;
 use crate::cluster::MemberStarter;
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use crate::core::display;
 use crate::core::journal::{JournalEvent, fill_in_node_names};
 use crate::core::problems::ProblemRegistry;
@@ -32,6 +31,7 @@ use tidegate_api as api;
 use tidegate_health::condition::Condition;
 use tidegate_rules::PolicyFile;
 use tidegate_sync::cluster::NodeId;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_workers::WORKER_CALL_TIMEOUT;
 
 /// All components of a node. No component depends on this type. Each one references only the core and the

@@ -4,10 +4,10 @@
 //! node's challenge after a failover. A standalone node uses a random key. The key must never be logged.
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_dataplane::engine::SynCookieSecret;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::unix_ms;
 

@@ -80,6 +80,10 @@ pub enum Condition {
     PolicyDiffers(String),
     /// The policy file still contains a policy that was rolled back.
     PolicyRolledBack(String),
+    /// A write to the state directory has been waiting for five seconds.
+    DiskStalled {
+        directory: String,
+    },
     /// Blocks could not be written to disk.
     BlocksNotSaved(String),
     /// There are at least 4,000 blocks, so [fail2ban](../operating/feeds.md#fail2ban) can add no more.
@@ -415,6 +419,15 @@ impl Condition {
             Self::PolicyRolledBack(text) => {
                 reported("policy_rolled_back", Warning, Nothing, text, "revert the policy file")
             }
+            Self::DiskStalled { directory } => own(
+                "disk_stalled",
+                Warning,
+                Nothing,
+                &format!(
+                    "the disk of {directory} is not responding, so changes that must be stored are waiting"
+                ),
+                "check the disk or its storage network",
+            ),
             Self::BlocksNotSaved(text) => {
                 reported("blocks_not_saved", Warning, Nothing, text, "check the disk")
             }

@@ -1,5 +1,6 @@
 //! Replaces and removes state files. Readers see either the old or the new contents in full.
 
+use crate::pending_writes::track;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
@@ -11,7 +12,7 @@ pub const DEFAULT_MODE: u32 = 0o666;
 /// Replaces a file so that the new contents survive a power cut. The umask applies to `mode`. An error before the
 /// final sync of the directory leaves the old file unchanged.
 pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    replace(path, bytes, mode, File::sync_all)?;
+    track(|| replace(path, bytes, mode, File::sync_all))?;
     sync_parent(path)
 }
 
@@ -30,7 +31,7 @@ pub fn write_without_sync(path: &Path, bytes: &[u8], exact_mode: Option<u32>) ->
 
 /// Removes a file so that it stays removed after a power cut. A missing file is not an error.
 pub fn remove_durably(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
+    match track(|| fs::remove_file(path)) {
         Ok(()) => sync_parent(path),
         // On a read-only file system, the removal of a missing file fails with another error.
         Err(_) if path.symlink_metadata().is_err_and(|it| it.kind() == io::ErrorKind::NotFound) => Ok(()),
@@ -74,7 +75,7 @@ pub fn temporary_path(path: &Path) -> PathBuf {
 
 /// Syncs the parent directory of `path`, which makes a rename or removal durable.
 pub fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(parent(path))?.sync_all()
+    track(|| File::open(parent(path))?.sync_all())
 }
 
 fn parent(path: &Path) -> &Path {

@@ -1,6 +1,7 @@
 //! File helpers for secrets. Writes are atomic, and a secret is read only if other users have no access to
-//! its file.
+//! its file. The network thread hands its other tasks to another thread while it writes, because a disk can stall.
 
+use crate::blocking::run_blocking;
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
@@ -52,7 +53,7 @@ pub(crate) fn check_owner_only_permissions(path: &Path, metadata: &Metadata) -> 
 
 /// Replaces a file atomically and durably.
 pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
-    write_durably(path, bytes, mode).map_err(|error| FileError::Io {
+    run_blocking(|| write_durably(path, bytes, mode)).map_err(|error| FileError::Io {
         operation: "write",
         path: path.to_owned(),
         error,
@@ -61,7 +62,11 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), F
 
 /// Removes a file and syncs its directory. A missing file is not an error.
 pub(crate) fn remove(path: &Path) -> Result<(), FileError> {
-    remove_durably(path).map_err(|error| FileError::Io { operation: "remove", path: path.to_owned(), error })
+    run_blocking(|| remove_durably(path)).map_err(|error| FileError::Io {
+        operation: "remove",
+        path: path.to_owned(),
+        error,
+    })
 }
 
 /// Reads a file, or returns `None` if it does not exist.

@@ -13,6 +13,7 @@
 // This crate reads the clocks and passes the time to the sans-I/O crates as an argument.
 #![allow(clippy::disallowed_methods)]
 
+pub mod blocking;
 pub mod clock;
 pub mod cluster;
 pub(crate) mod files;

@@ -4,7 +4,6 @@ use super::cluster::{PROPOSAL_TIMEOUT, require_cluster};
 use super::http::error::{ApiError, ApiResult};
 use super::list_confirmation::{deliver_block_changes, nodes_carrying_traffic, wait_for_local_workers};
 use super::public_addresses::check_block_of_public_address;
-use crate::core::blocking::run_blocking;
 use crate::core::journal::JournalEvent;
 use crate::core::list_store::SaveError;
 use crate::lists::{
@@ -26,6 +25,7 @@ use tidegate_api::{
 use tidegate_sync::cluster::Command;
 use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, Block, ListChange};
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::unix_ms;
 

@@ -3,7 +3,6 @@
 use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::list_confirmation::{confirm_list_edit, nodes_carrying_traffic};
-use crate::core::blocking::run_blocking;
 use crate::core::journal::JournalEvent;
 use crate::core::list_store::{ListError, version_of};
 use crate::lists::retired::local_addresses_in_use;
@@ -17,6 +16,7 @@ use tidegate_api::{
 };
 use tidegate_policy::reader::check_name_syntax;
 use tidegate_sync::cluster::lists::{LIST_PREFIXES_MAX, ListChange, ListLimitError};
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::unix_ms;
 
 impl From<ListError> for ApiError {

@@ -5,7 +5,6 @@
 //!
 //! A write can hang for as long as the disk does, so it runs on a thread of its own, and never under the state's lock.
 
-use super::blocking::run_blocking;
 use super::list_files::ListFiles;
 use ipnet::IpNet;
 use std::path::{Path, PathBuf};
@@ -17,6 +16,7 @@ use tidegate_sync::cluster::NodeId;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimitError};
 use tidegate_sync::cluster::retired_addresses::RetiredAddresses;
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::watch;

@@ -10,9 +10,7 @@
 //! | `followers` | The state of the services that follow redundancy groups |
 //! | `problems` | Non-fatal problems that `tidegate status` shows |
 //! | `display` | Converts IDs and sessions to the names and units that operators see |
-//! | `blocking` | Runs slow work without stalling other async tasks |
 
-pub(crate) mod blocking;
 pub(crate) mod delivery;
 pub(crate) mod display;
 pub(crate) mod followers;

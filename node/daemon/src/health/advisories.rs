@@ -4,13 +4,16 @@ use crate::node::Node;
 use crate::redundancy::report as group_report;
 use crate::services::virtual_services::{describe_missing_addresses, describe_unanswered_services};
 use crate::telemetry::log_queue;
+use std::time::Duration;
 use tidegate_api as api;
 use tidegate_config::Config;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_health::condition::Condition;
 use tidegate_rules::RedundancyGroup;
-use tidegate_util::lock;
+use tidegate_util::{lock, pending_writes};
 use tidegate_workers::metrics::MetricsSnapshot;
+
+const DISK_STALL_TIME: Duration = Duration::from_secs(5);
 
 /// The parts of `status` from which conditions follow.
 pub(crate) struct StatusDetails<'a> {
@@ -35,6 +38,10 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
         conditions.extend(group_report::conditions(&node.core, &node.redundancy, details.groups));
     }
     conditions.extend(node.problems.conditions());
+    if pending_writes::longest_wait() >= DISK_STALL_TIME {
+        let directory = node.core.config.cluster.state_directory.display().to_string();
+        conditions.push(Condition::DiskStalled { directory });
+    }
     if let Some(cluster) = node.core.membership.cluster() {
         conditions.extend(
             cluster.members_with_different_state().into_iter().map(|peer| Condition::StateDiffers { peer }),

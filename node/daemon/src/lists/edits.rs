@@ -2,13 +2,13 @@
 //! log entry, so the workers re-evaluate their sessions once for all of its changes.
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use crate::core::list_store::ListError;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEntries};
 use tidegate_sync::cluster::{Command, Outcome};
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::{LocalClusterMember, ProposeError};
 use tidegate_util::unix_ms;
 use tokio::sync::{mpsc, oneshot};

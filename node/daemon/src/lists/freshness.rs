@@ -4,7 +4,6 @@
 //! newer ones from the other nodes.
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use crate::member_client::{other_forwarding_nodes, request_from_members};
 use crate::replication::NodeReplicationState;
 use serde::{Deserialize, Serialize};
@@ -14,6 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api::request::{self, NoParams};
 use tidegate_rules::AddressList;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::files::write_state_file;
 use tidegate_util::{lock, unix_ms};
 

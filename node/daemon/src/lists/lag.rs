@@ -5,13 +5,13 @@
 //! reach each other directly. If only a witness can provide the change, the node therefore copies the lists from it.
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use crate::member_client::{RemoteMember, other_members, request_from_members};
 use crate::replication::NodeReplicationState;
 use std::time::{Duration, Instant};
 use tidegate_api::ListVersion;
 use tidegate_api::request::{self, NoParams};
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 
 /// Polling interval and timeout for the other members' versions.
 const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,9 +1,9 @@
 //! Persists the differences between nodes that an operator has accepted.
 
-use crate::core::blocking::run_blocking;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::files::write_state_file;
 use tidegate_util::lock;
 

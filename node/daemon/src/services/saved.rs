@@ -8,7 +8,6 @@ use super::boot_table::{self, AddressSelectedPort};
 use super::table::NftTableInputs;
 use super::{STARTUP_POLICY_WAIT_TIMEOUT, collect_inputs_without_blocks};
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use crate::core::problems::ProblemRegistry;
 use crate::policy::ActivePolicy;
 use ipnet::IpNet;
@@ -19,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, SAVED_SERVICES_FILE};
 use tidegate_health::condition::Condition;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::files::{remove_durably, write_state_file};
 
 /// Polling interval for confirmations and for changes to the interfaces and members.

@@ -1,12 +1,12 @@
 //! Tracks each rule's hit count and last hit on this node, and persists them across daemon restarts.
 
 use crate::core::NodeCore;
-use crate::core::blocking::run_blocking;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api::RuleHitStats;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::files::{DEFAULT_MODE, write_durably};
 use tidegate_util::{lock, unix_ms};
 

@@ -204,12 +204,12 @@ impl SharedMemberState {
         });
         if changed {
             tracing::error!("{membership_state}");
-            super::exclusion_marker::write_marker_if_excluded(&self.identity_directory, &membership_state);
             self.stop_raft.store(true, Ordering::Release);
             self.peers.close_all(
                 crate::quic::endpoint::CloseCode::Shutdown,
                 &format!("node {} is no longer a member of the cluster", self.id),
             );
+            super::exclusion_marker::write_marker_if_excluded(&self.identity_directory, &membership_state);
         }
     }
 

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::StoreError;
 use tidegate_util::files::{sync_parent, temporary_path};
+use tidegate_util::pending_writes::track;
 
 const MIN_FREE_BYTES_TO_REOPEN: u64 = 1 << 20;
 /// The usual block size, and so the size of the smallest hole.
@@ -153,15 +154,15 @@ impl StorageBackend for FileStorage {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        track(|| self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.file.sync_data()
+        track(|| self.file.sync_data())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+        track(|| self.file.write_all_at(data, offset))
     }
 }
 

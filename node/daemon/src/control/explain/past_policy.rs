@@ -8,7 +8,6 @@ use super::trace::FlowTracer;
 use crate::control::cluster::{read_state_with_freshness_flag, require_cluster};
 use crate::control::events::parse_time_ms;
 use crate::control::http::error::ApiError;
-use crate::core::blocking::run_blocking;
 use crate::core::display::member_name;
 use crate::node::Node;
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use tidegate_dataplane::engine::{FlowOutcome, FlowStep};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_rules::Action;
 use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
+use tidegate_sync_net::blocking::run_blocking;
 
 /// Traces the flow under the policy that was active at the time `at`.
 pub(super) async fn explain_under_past_policy(

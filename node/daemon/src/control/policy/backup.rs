@@ -3,7 +3,6 @@
 use super::NO_POLICY_MESSAGE;
 use crate::cluster::secrets::decrypt_policy_secrets;
 use crate::control::http::error::{ApiError, ApiResult};
-use crate::core::blocking::run_blocking;
 use crate::node::Node;
 use crate::policy::ActivePolicy;
 use std::borrow::Cow;
@@ -12,6 +11,7 @@ use tidegate_api::{PolicyBackup, SavedBlock};
 use tidegate_policy::origin::without_origin_headers;
 use tidegate_policy::secrets::unseal;
 use tidegate_sync::cluster::lists::AddressLists;
+use tidegate_sync_net::blocking::run_blocking;
 
 /// Returns this node's active policy with its secrets, the entries of its address lists, and the permanent
 /// blocks. Needs no quorum, so that the last surviving node can still be backed up.

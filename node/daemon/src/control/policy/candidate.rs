@@ -8,7 +8,6 @@ use super::dry_run::compile_candidate;
 use crate::control::http::error::{ApiError, StreamResult};
 use crate::control::http::json_lines::{ChunkSender, encode_line, stream_lines};
 use crate::control::sessions::watch::{subscribe_all_nodes, too_many_watchers_error};
-use crate::core::blocking::run_blocking;
 use crate::member_client::ResponseLines;
 use crate::node::Node;
 use std::collections::BTreeSet;
@@ -20,6 +19,7 @@ use tidegate_config::policy::check_at_current_time;
 use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_rules::{Action, Policy, PolicyDecision};
+use tidegate_sync_net::blocking::run_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
 /// Interval at which the evaluation counters are sent to the client.

@@ -1,13 +1,13 @@
 //! Calculates the effect of a policy on the existing sessions, for `policy apply --dry-run`.
 
 use crate::control::http::error::ApiError;
-use crate::core::blocking::run_blocking;
 use crate::node::Node;
 use std::sync::Arc;
 use tidegate_api::PolicyEffect;
 use tidegate_dataplane::engine::{Engine, PolicyDryRunResult};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_rules::{Policy, PolicyFile};
+use tidegate_sync_net::blocking::run_blocking;
 
 /// Number of session slots that a worker evaluates between two packet batches. Such a slice takes tens of
 /// microseconds.

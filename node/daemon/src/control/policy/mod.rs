@@ -17,7 +17,6 @@ pub(super) mod rule_usage;
 
 use super::cluster::{read_state_with_freshness_flag, require_cluster};
 use super::http::error::{ApiError, ApiResult};
-use crate::core::blocking::run_blocking;
 use crate::core::display::{member_name, to_hex};
 use crate::node::Node;
 use crate::report::effective_settings;
@@ -37,6 +36,7 @@ use tidegate_policy::secrets::redact;
 use tidegate_rules::{Action, PolicyFile, Rule, RuleLimit};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 
 const NO_POLICY_MESSAGE: &str = "there is no active policy; all traffic is dropped";
 

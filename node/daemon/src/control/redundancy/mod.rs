@@ -13,7 +13,6 @@ pub(super) mod readiness;
 use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::sessions::query::SessionFilterNames;
-use crate::core::blocking::run_blocking;
 use crate::core::journal::JournalEvent;
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError};
 use crate::node::Node;
@@ -31,6 +30,7 @@ use tidegate_api::{
 use tidegate_dataplane::group::GroupId;
 use tidegate_health::condition::Condition;
 use tidegate_sync::groups::{ElectionInputs, OperatorRequest, penalty};
+use tidegate_sync_net::blocking::run_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time that a switchover waits for the target node to be ready and in sync.

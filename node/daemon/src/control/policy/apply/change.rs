@@ -2,7 +2,6 @@
 
 use crate::cluster::secrets::encrypt_policy_secrets_if_supported;
 use crate::control::http::error::ApiError;
-use crate::core::blocking::run_blocking;
 use crate::core::display::member_name;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use tidegate_policy::lost_update::{LaterRevision, reverts_later_change};
 use tidegate_policy::origin::{ExportOrigin, origin_headers, without_origin_headers};
 use tidegate_policy::secrets::redact;
 use tidegate_sync::cluster::{ClusterState, ConfirmTimeout, Revision, RevisionSource, RevisionState};
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 
 /// Maximum size in bytes of the region from the first to the last difference for which a diff is computed

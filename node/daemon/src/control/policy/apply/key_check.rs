@@ -1,7 +1,6 @@
 //! Checks a new WireGuard `public_key` against the private keys that the nodes have.
 
 use crate::control::http::error::{ApiError, ApiResult};
-use crate::core::blocking::run_blocking;
 use crate::member_client::{
     CHEAP_MEMBER_REQUEST_TIMEOUT, MemberResponses, RemoteMember, request_from_members,
 };
@@ -12,6 +11,7 @@ use tidegate_api::WireGuardKeys;
 use tidegate_api::request::{self, NoParams};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_rules::{PolicyFile, PublicKey};
+use tidegate_sync_net::blocking::run_blocking;
 
 /// A forwarding node's name and keys. The keys are `None` if the node is unreachable, or if its release does
 /// not support the request.

@@ -15,7 +15,6 @@ use crate::control::cluster::{
     PROPOSAL_TIMEOUT, read_state_with_freshness_flag, require_cluster, require_proposal_accepted,
 };
 use crate::control::http::error::{ApiError, ApiResult};
-use crate::core::blocking::run_blocking;
 use crate::core::display::to_hex;
 use crate::node::Node;
 use crate::policy::sha256;
@@ -39,6 +38,7 @@ use tidegate_policy::secrets::redact;
 use tidegate_rules::{KeyRequiringClusterFormat, LocalConnection, PolicyFile};
 use tidegate_sync::cluster::{ClusterState, Command, ConfirmTimeout, Outcome, PolicyLog, ProposalRefusal};
 use tidegate_sync::format::Format;
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 
 /// Time to wait for members to enforce a revision before they are reported as late.
