@@ -118,7 +118,7 @@ impl Fault {
             .chain(
                 directions
                     .iter()
-                    .flat_map(|direction| [20, 100].map(|percent| Fault::SyncLoss(*direction, percent))),
+                    .flat_map(|direction| [20, 40, 100].map(|percent| Fault::SyncLoss(*direction, percent))),
             )
             .chain([Fault::Switchover, Fault::ApplyPolicy])
             .collect()

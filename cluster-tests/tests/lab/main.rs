@@ -71,6 +71,7 @@ mod reload;
 mod repl_close;
 mod repl_forging;
 mod repl_links;
+mod repl_lossy_path;
 mod repl_members;
 mod repl_park;
 mod repl_restart;

@@ -129,6 +129,11 @@ pub enum Condition {
         address: String,
         peers: String,
     },
+    /// At least 30% of a peer's heartbeats are lost on one network. Replication uses a sound one if there is any.
+    ClusterNetworkLossy {
+        address: String,
+        peer: String,
+    },
     /// A certificate expires soon, or has expired.
     Certificate(String),
     /// This node lacks sessions of its peers.
@@ -519,6 +524,13 @@ impl Condition {
                 Nothing,
                 &format!("no heartbeats from {peers} arrive at cluster address {address}"),
                 "check the cables, switches and packet filters of that network",
+            ),
+            Self::ClusterNetworkLossy { address, peer } => own(
+                "cluster_network_lossy",
+                Warning,
+                Nothing,
+                &format!("the path from {peer} to cluster address {address} is losing many packets"),
+                "check the cables, switches and load of that network",
             ),
             Self::SingleClusterAddress => own(
                 "single_cluster_address",

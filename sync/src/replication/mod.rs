@@ -9,6 +9,7 @@
 //! | `shard` | per-worker state for each peer: log cursors, resyncs, idle queries |
 //! | `heartbeat` | wire format of heartbeats |
 //! | `failure_detector` | failure detection from heartbeats |
+//! | `path_loss` | detection of a lossy cluster network |
 //! | `coordinator` | cluster view, sync state, handling of peer deaths and local stalls |
 //! The modules share these terms:
 //!
@@ -29,6 +30,7 @@ pub mod failure_detector;
 pub mod frame;
 pub mod heartbeat;
 pub mod message;
+pub mod path_loss;
 mod record;
 pub mod saved_sessions;
 pub mod shard;

@@ -109,11 +109,16 @@ impl NodeReplicationState {
         self.coordinator_status.load().as_ref().is_some_and(|it| it.in_sync)
     }
 
-    /// Returns a condition for each cluster address at which the heartbeats of connected peers do not arrive.
+    /// Returns a condition for each cluster address at which the heartbeats of connected peers stop, or are often lost.
     pub(crate) fn lost_network_conditions(&self, names: &BTreeMap<u16, String>) -> Vec<Condition> {
         let peers = lock(&self.transport).as_ref().map(|it| it.stats().peers).unwrap_or_default();
         let mut peers_by_address: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let mut lossy = Vec::new();
         for peer in peers.iter().filter(|peer| peer.link_number.is_some()) {
+            lossy.extend(peer.lossy_local_addresses.iter().map(|address| Condition::ClusterNetworkLossy {
+                address: address.to_string(),
+                peer: node_name(names, peer.node),
+            }));
             for address in &peer.silent_local_addresses {
                 peers_by_address.entry(address.to_string()).or_default().push(node_name(names, peer.node));
             }
@@ -121,6 +126,7 @@ impl NodeReplicationState {
         peers_by_address
             .into_iter()
             .map(|(address, peers)| Condition::ClusterNetworkLost { address, peers: peers.join(", ") })
+            .chain(lossy)
             .collect()
     }
 

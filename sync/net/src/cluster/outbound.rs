@@ -83,7 +83,7 @@ pub(crate) async fn maintain_peer_connection(
 async fn reconnect_loop(shared: &Arc<SharedMemberState>, peer: &OutboundPeer, queues: &mut PeerQueues) {
     loop {
         let set_up = |connection| exchange_hellos(shared, peer, connection);
-        let connection = dial::dial(shared, &peer.dial_state, &RAFT_DIAL_SETTINGS, set_up).await;
+        let connection = dial::dial(shared, &peer.dial_state, &RAFT_DIAL_SETTINGS, None, set_up).await;
         let close_error = run_connection(shared, peer, queues, connection).await;
         record_disconnect(shared, &peer.dial_state, &close_error);
         dial::sleep_with_jitter(RAFT_DIAL_SETTINGS.backoff_range.0).await;

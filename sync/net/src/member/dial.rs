@@ -54,6 +54,7 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
     shared: &Arc<SharedMemberState>,
     peer: &PeerDialState,
     settings: &DialSettings,
+    only_address: Option<SocketAddr>,
     set_up: impl Fn(Connection) -> F,
 ) -> T {
     let started_at = Instant::now();
@@ -64,6 +65,9 @@ pub(crate) async fn dial<T, F: Future<Output = Result<T, DialError>>>(
         // Also try the source address of the peer's inbound connection. A peer whose address has changed can
         // announce the new one to the cluster only after it has been reached.
         candidates.extend(shared.peers.new_address_from_inbound_connection(peer.id, &candidates));
+        candidates.retain(|it| only_address.is_none_or(|only| only == *it));
+        let preferred = peer.preferred_address();
+        candidates.sort_by_key(|it| Some(it.ip()) != preferred);
         let mut errors = Vec::new();
         let handshake = |(address, source): (SocketAddr, Option<IpAddr>)| async move {
             (address, source, connect_to_member(shared, peer.id, settings, address, source).await)

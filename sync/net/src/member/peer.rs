@@ -1,10 +1,15 @@
 //! Per-peer state for outbound connections.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{Member, NodeId};
+use tidegate_util::lock;
 use tokio::sync::{Notify, watch};
+
+/// Time for both members to move to another network. Later connections follow the operator's order again.
+const PREFERENCE_TIME: Duration = Duration::from_secs(10);
 
 /// The addresses and dial status of another member.
 pub(crate) struct PeerDialState {
@@ -15,6 +20,7 @@ pub(crate) struct PeerDialState {
     /// Number of dial rounds in which all of the peer's addresses failed.
     pub(crate) failed_dial_rounds: AtomicU64,
     last_dial: Mutex<LastDialResult>,
+    preferred_address_since: Mutex<Option<(IpAddr, Instant)>>,
     peer_removed_signal: watch::Sender<bool>,
 }
 
@@ -26,6 +32,7 @@ impl PeerDialState {
             inbound_connection_notify: Notify::new(),
             failed_dial_rounds: AtomicU64::new(0),
             last_dial: Mutex::default(),
+            preferred_address_since: Mutex::default(),
             peer_removed_signal: watch::Sender::new(false),
         }
     }
@@ -37,6 +44,16 @@ impl PeerDialState {
             addresses.clone_from(&member.addresses);
             changed
         });
+    }
+
+    /// Makes the next connections try `address` first, if it is one of the peer's.
+    pub(crate) fn prefer_briefly(&self, address: IpAddr) {
+        *lock(&self.preferred_address_since) = Some((address.to_canonical(), Instant::now()));
+    }
+
+    pub(super) fn preferred_address(&self) -> Option<IpAddr> {
+        let (address, since) = (*lock(&self.preferred_address_since))?;
+        (since.elapsed() < PREFERENCE_TIME).then_some(address)
     }
 
     /// Marks the peer as removed from the cluster, which stops the dial loop.

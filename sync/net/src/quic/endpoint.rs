@@ -245,6 +245,11 @@ impl QuicEndpoints {
         better.into_iter().map(Some).chain([None]).collect()
     }
 
+    /// Returns the one of the member's `own` addresses that is on the network towards `destination`.
+    pub(crate) fn own_address_towards(destination: SocketAddr, own: &[IpAddr]) -> Option<IpAddr> {
+        kernel_source(destination).map(|it| better_source(own, it, destination.ip()).unwrap_or(it))
+    }
+
     /// Returns the endpoint that connects to `destination` from one of [`QuicEndpoints::sources_for`].
     pub(crate) fn outbound_for(
         &self,

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::heartbeat::MAX_HEARTBEAT_PATHS;
+use tidegate_sync::replication::path_loss::HeartbeatCounts;
 
 /// The atomic counters behind [`PeerTransportStats`].
 #[derive(Default)]
@@ -132,6 +133,8 @@ pub struct PeerTransportStats {
     /// This node's addresses at which the peer's heartbeats do not arrive. Empty if the peer has fewer addresses,
     /// and so may not be on all networks.
     pub silent_local_addresses: Vec<IpAddr>,
+    /// This node's addresses at which many of the peer's heartbeats are lost.
+    pub lossy_local_addresses: Vec<IpAddr>,
 }
 
 /// Receive statistics for one heartbeat path, which is a pair of addresses.
@@ -149,6 +152,15 @@ pub struct HeartbeatPathStats {
 }
 
 impl PeerCounters {
+    /// Returns the totals of the paths that end at one of this node's `address_count` addresses.
+    pub(crate) fn heartbeats_at_address(&self, index: usize, address_count: usize) -> HeartbeatCounts {
+        let paths = self.heartbeat_paths.0.iter().skip(index).step_by(address_count);
+        HeartbeatCounts {
+            received: paths.clone().map(|it| it.heartbeats_received.load(Relaxed)).sum(),
+            lost: paths.map(|it| it.heartbeats_lost.load(Relaxed)).fold(0, u64::saturating_add),
+        }
+    }
+
     /// Returns statistics for the paths that have received a heartbeat. A path's number is
     /// `peer_socket_index * local_addresses.len() + local_address_index`.
     pub(crate) fn heartbeat_path_stats(

@@ -6,6 +6,7 @@
 //! carried the records. When either connection ends, the other is closed too, so a link is never half up.
 
 use super::interfaces::{ACK_QUEUE_CAPACITY, BATCH_QUEUE_CAPACITY, FrameSender, PeerLink};
+use super::lossy_path::PathMonitor;
 use super::setup::dial;
 use super::shared::{PeerConnection, ReplicationPeer, SharedTransportState};
 use super::stream::{self, StreamError, StreamKind, StreamMeter};
@@ -30,11 +31,14 @@ pub(super) async fn maintain_link(
     mut inbound_rx: Receiver<PeerConnection>,
 ) {
     let (mut outbound, mut inbound) = (None, None);
+    let mut paths = PathMonitor::new(&transport, &peer);
     while wait_for_both_connections(&transport, &peer, &mut inbound_rx, &mut outbound, &mut inbound).await {
         let (Some(outbound_side), Some(inbound_side)) = (outbound.take(), inbound.take()) else { continue };
         let end = match peer.heartbeats_only {
             true => run_heartbeat_only_link(&peer, &outbound_side, &inbound_side, &mut inbound_rx).await,
-            false => run_link(&transport, &peer, &outbound_side, &inbound_side, &mut inbound_rx).await,
+            false => {
+                run_link(&transport, &peer, &outbound_side, &inbound_side, &mut inbound_rx, &mut paths).await
+            }
         };
         peer.status().outbound_connection = None;
         let (close_code, message) = end.close_code_and_message(&peer);
@@ -43,7 +47,17 @@ pub(super) async fn maintain_link(
         }
         record_link_down(&transport, &peer, &end, &message);
         match end {
-            LinkDownReason::Replaced(side) => inbound = Some(side),
+            LinkDownReason::Replaced(side) => {
+                // A peer that has not restarted may be leaving a network whose fault only it can see.
+                if side.process_instance_id == inbound_side.process_instance_id {
+                    peer.dial_state.prefer_briefly(side.connection.remote_address().ip());
+                }
+                inbound = Some(side);
+            }
+            LinkDownReason::Moved(side) => {
+                peer.status().outbound_connection = Some(side.connection.clone());
+                outbound = Some(side);
+            }
             LinkDownReason::PeerRemoved => break,
             LinkDownReason::Violation(_) | LinkDownReason::Rejected => {
                 tokio::select! {
@@ -68,11 +82,11 @@ async fn wait_for_both_connections(
     outbound: &mut Option<PeerConnection>,
     inbound: &mut Option<PeerConnection>,
 ) -> bool {
-    let mut dialling = Box::pin(dial(transport, peer));
+    let mut dialling = Box::pin(dial(transport, peer, None));
     while outbound.is_none() || inbound.is_none() {
         tokio::select! {
             side = &mut dialling, if outbound.is_none() => {
-                dialling = Box::pin(dial(transport, peer));
+                dialling = Box::pin(dial(transport, peer, None));
                 close_if_peer_restarted(inbound, &side);
                 peer.status().outbound_connection = Some(side.connection.clone());
                 *outbound = Some(side);
@@ -116,6 +130,8 @@ enum LinkDownReason {
     Violation(String),
     /// The peer opened a newer connection.
     Replaced(PeerConnection),
+    /// This node opened a connection over a better network.
+    Moved(PeerConnection),
     /// This node rejected the link. Unless there is an internal error, the cause is that it has no free slot
     /// for another peer.
     Rejected,
@@ -130,6 +146,9 @@ impl LinkDownReason {
             LinkDownReason::Closed(reason) => (CloseCode::Done, reason.clone()),
             LinkDownReason::Violation(reason) => (CloseCode::ProtocolViolation, reason.clone()),
             LinkDownReason::Replaced(_) => (CloseCode::Replaced, "replaced by a newer connection".to_owned()),
+            LinkDownReason::Moved(_) => {
+                (CloseCode::Replaced, "it is moving away from a network that loses packets".to_owned())
+            }
             LinkDownReason::Rejected => (
                 CloseCode::Refused,
                 "one of the two daemons has no free slot for another peer. Check `tidegate cluster members` \
@@ -225,6 +244,7 @@ async fn run_link(
     outbound_side: &PeerConnection,
     inbound_side: &PeerConnection,
     inbound_rx: &mut Receiver<PeerConnection>,
+    paths: &mut PathMonitor<'_>,
 ) -> LinkDownReason {
     let link_number = transport.next_link_number();
     let queues =
@@ -278,9 +298,12 @@ async fn run_link(
         ));
     }
     let end = tokio::select! {
+        // A peer that moves closes the old connections right after it has opened the new one.
+        biased;
+        Some(side) = inbound_rx.recv() => LinkDownReason::Replaced(side),
+        side = paths.wait_for_better_connection(outbound, inbound) => LinkDownReason::Moved(side),
         end = outbound.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
         end = inbound.closed() => LinkDownReason::Closed(describe_connection_error(&end)),
-        Some(side) = inbound_rx.recv() => LinkDownReason::Replaced(side),
         end = wait_for_network_loss(transport, peer, inbound_side) => end,
         Some(end) = tasks.join_next() => match end {
             Ok(Ok(())) => LinkDownReason::Closed("a replication stream was closed".to_owned()),

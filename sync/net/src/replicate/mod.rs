@@ -8,6 +8,7 @@
 //! | `membership` | Starts and stops one link task per peer as the members change |
 //! | `link`, `setup`, `greeting`, `stream` | The two connections to each peer that form one link |
 //! | `heartbeats`, `keys` | The heartbeat thread and its authentication keys |
+//! | `silence`, `lossy_path` | Move a link away from a network that has failed or loses packets |
 //! | `counters` | Statistics |
 //!
 //! Session records use dedicated QUIC connections ([`crate::pki::ALPN_SYNC`]), so that bulk data does not
@@ -20,6 +21,7 @@ mod heartbeats;
 mod interfaces;
 mod keys;
 mod link;
+mod lossy_path;
 mod membership;
 mod setup;
 mod shared;

@@ -14,6 +14,7 @@ use crate::quic::endpoint::set_replication_connection_limits;
 use futures::future::BoxFuture;
 use quinn::Connection;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -26,10 +27,18 @@ const REPLICATION_DIAL_SETTINGS: DialSettings = DialSettings {
 };
 
 /// Connects to a peer, retrying until a replication connection is established.
-pub(super) async fn dial(transport: &Arc<SharedTransportState>, peer: &ReplicationPeer) -> PeerConnection {
-    dial::dial(&transport.local_member, &peer.dial_state, &REPLICATION_DIAL_SETTINGS, |connection| {
-        set_up_outbound(transport, peer, connection)
-    })
+pub(super) async fn dial(
+    transport: &Arc<SharedTransportState>,
+    peer: &ReplicationPeer,
+    only_address: Option<SocketAddr>,
+) -> PeerConnection {
+    dial::dial(
+        &transport.local_member,
+        &peer.dial_state,
+        &REPLICATION_DIAL_SETTINGS,
+        only_address,
+        |connection| set_up_outbound(transport, peer, connection),
+    )
     .await
 }
 

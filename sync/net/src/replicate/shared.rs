@@ -9,7 +9,7 @@ use crate::member::shared::SharedMemberState;
 use crate::quic::endpoint::CloseCode;
 use quinn::Connection;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tidegate_dataplane::time::Now;
@@ -50,6 +50,7 @@ pub(crate) struct PeerLinkStatus {
     pub(crate) link_number: Option<u64>,
     pub(crate) outbound_connection: Option<Connection>,
     pub(crate) heartbeat_addresses: Vec<SocketAddr>,
+    pub(crate) lossy_local_addresses: Vec<IpAddr>,
 }
 
 /// One of the two connections of a link, after the hello and greeting.
@@ -103,6 +104,7 @@ impl ReplicationPeer {
                 })
                 .map(|(_, address)| address.ip())
                 .collect(),
+            lossy_local_addresses: status.lossy_local_addresses.clone(),
             heartbeat_paths: counters.heartbeat_path_stats(&status.heartbeat_addresses, local_addresses, now),
         }
     }
