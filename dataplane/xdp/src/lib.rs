@@ -68,5 +68,4 @@ pub mod workers;
 
 pub use program::Hook;
 pub use sys::{map_large_allocations_separately, unacknowledged_bytes};
-pub use tc::kernel_has_tcx;
 pub use worker::{EventSink, IdleConfig};

@@ -30,7 +30,7 @@ const TCA_BPF_FLAG_ACT_DIRECT: u32 = 1;
 const CREATE: u16 = NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL;
 
 /// Returns false before Linux 6.6, and if a test has set `TIDEGATE_NO_TCX` to imitate such a kernel.
-pub fn kernel_has_tcx() -> bool {
+fn kernel_has_tcx() -> bool {
     static HAS_TCX: LazyLock<bool> = LazyLock::new(|| {
         std::env::var_os("TIDEGATE_NO_TCX").is_none()
             && SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok()

@@ -23,9 +23,15 @@ pub(super) struct AddressSelectedPort {
     pub(super) addresses: Vec<IpAddr>,
 }
 
-/// Returns the script. `host_chains` is the result of [`build_host_chains`].
-pub(super) fn build_script(inputs: &NftTableInputs, host_chains: Option<&str>) -> String {
-    let rules: String = table::build_forward_chain(inputs) + host_chains.unwrap_or_default();
+/// Returns the script. `host_chains` is the result of [`build_host_chains`]. If the next kernel lacks `nft_socket`,
+/// tidegate-services.service cuts `nat_guard` out by its first and last line.
+pub(super) fn build_script(
+    inputs: &NftTableInputs,
+    nat_guard: Option<&str>,
+    host_chains: Option<&str>,
+) -> String {
+    let rules: String =
+        table::build_forward_chain(inputs) + nat_guard.unwrap_or_default() + host_chains.unwrap_or_default();
     // The script is one transaction. `create` makes it fail as a whole while a daemon owns its table.
     format!(
         "# Written by the Tidegate daemon, and loaded at boot by tidegate-services.service. Do not edit.\n\
@@ -98,7 +104,36 @@ mod tests {
             blocked_prefixes: vec!["192.0.2.7/32".parse().unwrap()],
             ..NftTableInputs::default()
         };
-        build_script(&inputs, build_host_chains(&file, &inputs, ports).as_deref())
+        build_script(&inputs, None, build_host_chains(&file, &inputs, ports).as_deref())
+    }
+
+    /// Runs the boot unit's command with an `nft` that lacks `nft_socket`. Fails if the other rules do not load.
+    #[test]
+    fn boot_unit_falls_back_to_rules_without_nat_guard() {
+        let text = "[[zone]]\nname = \"wan\"\nservices = []\n[[source_nat]]\nname = \"n\"\nto = \"wan\"\naddress = \"interface\"";
+        let file = tidegate_config::policy::check_committed_policy("p", text).1.unwrap();
+        let policy = tidegate_rules::compile(&file, 1, &mut Default::default()).unwrap();
+        let inputs = NftTableInputs {
+            zone_by_interface: [("eth0".into(), "wan".into())].into(),
+            ..Default::default()
+        };
+        let (guard, host) =
+            (table::build_nat_guard_chain(&policy, &inputs), build_host_chains(&file, &inputs, &[]));
+        let [with_guard, without] =
+            [guard.as_deref(), None].map(|it| build_script(&inputs, it, host.as_deref()));
+        assert!(with_guard.contains("socket"));
+        let directory = crate::fake::create_temp_dir("boot");
+        let rules = directory.path().join("services.nft");
+        std::fs::write(&rules, with_guard).unwrap();
+        let unit = include_str!("../../../../deploy/systemd/tidegate-services.service");
+        for key in ["ExecStart=", "ExecReload="] {
+            let command = unit.lines().find(|it| it.starts_with(key)).unwrap().split('\'').nth(1).unwrap();
+            let nft =
+                r#"nft() { text=$(cat "$2"); case $text in *socket*) return 1;; esac; echo "$text"; }; "#;
+            let mut shell = std::process::Command::new("sh");
+            shell.arg("-c").arg(nft.to_owned() + &command.replace("$$", "$")).env("RULES", &rules);
+            assert_eq!(String::from_utf8(shell.output().unwrap().stdout).unwrap(), without);
+        }
     }
 
     fn wan_port(interface: Option<&str>, addresses: &[&str]) -> AddressSelectedPort {

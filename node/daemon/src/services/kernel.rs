@@ -74,7 +74,9 @@ pub(super) async fn can_match_sockets() -> bool {
     let script: &str = "table inet tidegate_check { chain check { socket transparent <= 1; }; }\n";
     let result = run_nft(&["--check", "-f", "-"], script).await;
     result
-        .inspect_err(|error| tracing::warn!("deleting a qdisc will reset translated connections: {error}"))
+        .inspect_err(|error| {
+            tracing::warn!("a reboot or a deleted qdisc can reset translated connections: {error}")
+        })
         .is_ok()
 }
 

@@ -168,6 +168,7 @@ struct NftTableManager {
     drops_in_replaced_tables: u64,
     retry_at: Option<Instant>,
     counters_read_at: Option<Instant>,
+    can_match_sockets: tokio::sync::OnceCell<bool>,
 }
 
 /// Keeps the kernel's tables consistent with the policy, the interfaces and the members.
@@ -189,6 +190,7 @@ pub(crate) async fn enforce_zone_services(
         drops_in_replaced_tables: 0,
         retry_at: None,
         counters_read_at: None,
+        can_match_sockets: Default::default(),
     };
     // Without notifications, a deleted table is still detected when the counters are read.
     let changes = NftablesMonitor::subscribe().ok();
@@ -265,11 +267,9 @@ impl NftTableManager {
             policy.as_ref().and_then(|policy| table::build_host_chains(&policy.policy_file, &inputs));
         let nat_chains: Option<String> = virtual_services::build_chains(&inputs.translations);
         let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some();
-        let mut nat_guard: Option<String> = policy
-            .as_ref()
-            .filter(|_| !tidegate_xdp::kernel_has_tcx())
-            .and_then(|active| table::build_nat_guard_chain(&active.policy, &inputs));
-        if nat_guard.is_some() && !kernel::can_match_sockets().await {
+        let mut nat_guard: Option<String> =
+            policy.as_ref().and_then(|active| table::build_nat_guard_chain(&active.policy, &inputs));
+        if nat_guard.is_some() && !*self.can_match_sockets.get_or_init(kernel::can_match_sockets).await {
             nat_guard = None;
         }
         let rules: String = table::build_forward_chain(&inputs)

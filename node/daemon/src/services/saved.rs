@@ -5,7 +5,7 @@
 //! deleted.
 
 use super::boot_table::{self, AddressSelectedPort};
-use super::table::NftTableInputs;
+use super::table::{NftTableInputs, build_nat_guard_chain};
 use super::{STARTUP_POLICY_WAIT_TIMEOUT, collect_inputs_without_blocks};
 use crate::core::NodeCore;
 use crate::core::problems::ProblemRegistry;
@@ -78,7 +78,10 @@ pub(crate) async fn save_rules_for_boot(
                     &inputs.address_selected_ports,
                 )
             });
-            match update_file(file, Some(&boot_table::build_script(&inputs.table, host_chains.as_deref()))) {
+            let nat_guard = policy.as_ref().and_then(|it| build_nat_guard_chain(&it.policy, &inputs.table));
+            let script =
+                boot_table::build_script(&inputs.table, nat_guard.as_deref(), host_chains.as_deref());
+            match update_file(file, Some(&script)) {
                 // A standalone node without `services` may run on a read-only file system.
                 Err(message) if host_chains.is_none() && !file.exists() => {
                     tracing::warn!("{message}");

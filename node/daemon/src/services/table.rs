@@ -138,7 +138,7 @@ pub(super) fn build_forward_chain(inputs: &NftTableInputs) -> String {
     )
 }
 
-/// Returns a chain that keeps the kernel from resetting translated connections while a TC filter is missing, or `None`
+/// Returns a chain that keeps the kernel from resetting translated connections while a port has no program, or `None`
 /// if NAT does not use the node's addresses. It drops only what `may_belong_to_nat` in classify.h gives to the workers.
 pub(super) fn build_nat_guard_chain(policy: &Policy, inputs: &NftTableInputs) -> Option<String> {
     let nat = policy.nat_rules()?;
