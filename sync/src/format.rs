@@ -18,6 +18,7 @@
 //! | 8 | Replication: claims in deletions; the background comparison of session tables. Heartbeats: forwarding advertisements. |
 //! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
 //! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
+//! | 11 | Replication: dormant sessions. Heartbeats: the peers that are owed restored sessions. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -50,7 +51,7 @@ impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
     /// The newest format that this release supports. It can also read all earlier formats.
-    pub const NEWEST: Format = Format(10);
+    pub const NEWEST: Format = Format(11);
     /// The format from which a cluster applies fair share.
     pub const FIRST_WITH_FAIR_SHARE: Format = Format(7);
     /// The format from which session records carry the session's uplink.
@@ -74,6 +75,8 @@ impl Format {
     pub const FIRST_WITH_LARGE_LISTS: Format = Format(9);
     /// The format from which the temporary lists of a restore may exceed that limit.
     pub const FIRST_WITH_ROOM_FOR_COPIES: Format = Format(10);
+    /// The format from which restored sessions travel in a resync, and are marked as dormant.
+    pub const FIRST_WITH_RESTORE_HANDOVER: Format = Format(11);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

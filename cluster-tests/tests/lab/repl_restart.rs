@@ -1,5 +1,6 @@
 //! Tests that the last running node keeps the cluster's sessions through a clean restart.
 
+use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use tidegate_lab::lab::link::LinkChange;
@@ -17,9 +18,10 @@ const CONNECTIONS: usize = 8;
 /// Starts a pair with two workers each, and opens translated connections through node 1.
 fn start_pair(test_name: &str, witness: bool) -> (TestLab, TcpEcho, Vec<TcpStream>) {
     let nat: &str = "[[source_nat]]\nname = \"office\"\nfrom = \"outside\"\naddress = \"group\"\n";
+    let policy = DEFAULT_POLICY.replace("action = \"permit\"", "action = \"permit\"\ntcp_rst = true");
     let lab: TestLab = start_cluster(test_name, 2, witness, |spec| {
         (spec.routing, spec.queues, spec.workers) = (Routing::Virtual, 2, Some(2));
-        spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{nat}"));
+        spec.policy = Some(format!("{policy}{VIRTUAL_GROUP_TOML}{nat}"));
     });
     wait_in_sync(&lab);
     make_active(&lab, 1);
@@ -118,4 +120,28 @@ fn running_peer_outdates_saved_sessions() {
     assert_eq!((nodes.map(session_count), has_file(nodes[1])), ([0, 0], false));
     let log: String = std::fs::read_to_string(&nodes[1].plan().log_path).unwrap();
     assert!(log.contains("discarding the saved sessions"), "{log}");
+}
+
+/// Fails if the node without the file resets connections that its peer restores, or if it stays silent after a crash.
+#[lab_test]
+fn first_node_back_resets_only_after_crash() {
+    let (lab, _echo, mut streams) = start_pair("first-back", false);
+    let nodes = [1, 2].map(|it| lab.member(it));
+    let send_through_first_node = |stream: &mut TcpStream| {
+        start(nodes[0]);
+        wait_until("node1 is active", || active_node(nodes[0]) == Some(1));
+        stream.write_all(b"!").unwrap();
+        wait_until("node1 drops the segment", || {
+            nodes[0].run_checked(&["drops"]).unwrap().contains("tcp_no_session")
+        });
+    };
+    nodes.iter().for_each(|node| assert_eq!(node.terminate().unwrap(), Some(0)));
+    send_through_first_node(&mut streams[0]);
+    start(nodes[1]);
+    streams[0].read_exact(&mut [0]).unwrap();
+    assert_connections_work(&lab, &mut streams);
+
+    nodes.iter().for_each(|node| node.kill().unwrap());
+    send_through_first_node(&mut streams[0]);
+    assert_eq!(streams[0].read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }

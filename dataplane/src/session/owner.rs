@@ -35,6 +35,18 @@ pub struct ClusterLivenessView {
     /// True if some firewall node of the cluster is unreachable. That node may still be running on the other
     /// side of a partition.
     pub has_unreachable_members: bool,
+    pub restart: RestartProgress,
+}
+
+/// What remains to be done about the sessions that nodes saved before a restart.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct RestartProgress {
+    /// This node left its sessions to a peer, which may have saved them and may yet restore them.
+    pub awaits_saved_sessions: bool,
+    /// This node has saved or restored sessions that a connected peer has not received.
+    pub owes_restored_sessions: bool,
+    /// Some live node may owe restored sessions to another, so the cluster is not redundant.
+    pub is_handover_running: bool,
 }
 
 impl ClusterLivenessView {
@@ -59,6 +71,7 @@ impl ClusterLivenessView {
             alive_nodes,
             failure_detection_ms,
             has_unreachable_members: false,
+            restart: RestartProgress::default(),
         }
     }
 

@@ -127,6 +127,8 @@ pub struct SessionRecord {
     pub forwarded_bytes: [u64; 2],
     /// The session's path. It is [`SessionPath::UNKNOWN`] in all records below cluster format 7.
     pub path: SessionPath,
+    /// True if the session was restored, and the sender knows of no packet since. Not sent below cluster format 11.
+    pub is_dormant: bool,
 }
 
 /// An idle timeout that a session keeps until its next packet, although the active policy has a shorter one

@@ -20,6 +20,9 @@ pub struct SyncStatus {
     /// (partitioned).
     #[serde(rename = "waiting", default, skip_serializing_if = "Option::is_none")]
     pub out_of_sync_cause: Option<String>,
+    /// True while the sessions that one node saved before a restart have yet to reach another.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub restoring: bool,
     /// In-sync peers that have not yet sent all their sessions.
     #[serde(rename = "missing", default)]
     pub awaited_peers: Vec<String>,
@@ -90,6 +93,9 @@ impl SyncStatus {
                 Some("cut_off") => {
                     "this node was partitioned from the other nodes, and may have missed \
                      their session updates"
+                }
+                _ if self.restoring => {
+                    "the sessions from before the restart are being restored and replicated"
                 }
                 _ => {
                     "this node is waiting for other cluster members to become reachable (`tidegate cluster \

@@ -96,6 +96,9 @@ impl BatchWriter {
                 WireBatchItem::SessionV6(wire_session(replica, wire_tuple_v6(&origin.tuple), self.format))
             }
         });
+        if replica.is_dormant && self.format >= Format::FIRST_WITH_RESTORE_HANDOVER {
+            self.add_item(&WireBatchItem::Supplement(super::supplement::WireSupplement::Dormant));
+        }
     }
 
     /// Appends an expected data connection (ALG pinhole). It must follow the record of its control session,
@@ -272,6 +275,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         forwarded_packets,
         forwarded_bytes,
         path,
+        is_dormant: _,
     } = *replica;
     let header = WireSessionHeader {
         id: origin.id.into(),

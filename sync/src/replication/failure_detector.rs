@@ -295,6 +295,16 @@ impl FailureDetector {
         self.peers.get(&node).filter(|p| p.state == PeerHeartbeatState::Alive).map(|p| p.advertised_state)
     }
 
+    /// Returns the peers to which `node` owes restored sessions, according to its last heartbeat.
+    pub fn peers_owed_restored_sessions_by(&self, node: u16) -> impl Iterator<Item = NodeIncarnation> {
+        let sender = self.peers.get(&node).filter(|it| it.state == PeerHeartbeatState::Alive);
+        sender
+            .into_iter()
+            .flat_map(|it| &it.seen_peers)
+            .filter(|it| it.is_owed_restored_sessions)
+            .map(|it| it.incarnation)
+    }
+
     /// Returns the number of sessions that `node` owned according to its last heartbeat, even if the node has
     /// since died.
     pub fn last_advertised_owned_sessions(&self, node: u16) -> Option<u32> {
@@ -400,6 +410,7 @@ impl FailureDetector {
                 last_heartbeat_age_ms: u16::try_from(now.ms_since(p.last_heartbeat_at)).unwrap_or(u16::MAX),
                 in_sync: p.advertised_state.in_sync,
                 mutually_reachable: p.state == PeerHeartbeatState::Alive,
+                is_owed_restored_sessions: false,
             })
             .collect()
     }

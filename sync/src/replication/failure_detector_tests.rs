@@ -25,7 +25,13 @@ fn transitions_match_state_table() {
 }
 
 fn seen_peer(incarnation: NodeIncarnation, last_heartbeat_age_ms: u16, mutually_reachable: bool) -> SeenPeer {
-    SeenPeer { incarnation, last_heartbeat_age_ms, in_sync: true, mutually_reachable }
+    SeenPeer {
+        incarnation,
+        last_heartbeat_age_ms,
+        in_sync: true,
+        mutually_reachable,
+        is_owed_restored_sessions: false,
+    }
 }
 
 fn heartbeat(from: NodeIncarnation, peers: &[SeenPeer]) -> Heartbeat {

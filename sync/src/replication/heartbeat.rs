@@ -17,7 +17,7 @@
 //! | 1 | number of peer entries |
 //! | 12 | sessions owned, slots used, capacity |
 //! | 8 | digest of the cluster view |
-//! | 9 each | peer entries: node number, incarnation, age in ms, flags (in sync, mutually reachable) |
+//! | 9 each | peer entries: node number, incarnation, age in ms, flags (in sync, mutually reachable, owed restored sessions) |
 //! | 8 | since format 1: time of the newest known event, in Unix ms |
 //! | 1 | since format 1: number of group advertisements |
 //! | 14 each | since format 1: group, claim number, active node (number, incarnation), reason and manual flag, priority, health penalty |
@@ -68,8 +68,9 @@ pub const MAX_HEARTBEAT_PATHS: usize = 64;
 const FLAG_IN_SYNC: u8 = 1;
 /// Bit in the heartbeat's own flags.
 const FLAG_WORKERS_OK: u8 = 2;
-/// Bit in the flags of a peer entry.
+/// Bits in the flags of a peer entry.
 const FLAG_MUTUALLY_REACHABLE: u8 = 2;
+const FLAG_OWED_RESTORED_SESSIONS: u8 = 4;
 
 /// The header fields that the transport needs for authentication and replay protection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -137,6 +138,8 @@ pub struct SeenPeer {
     pub in_sync: bool,
     /// Whether the peer reported that it also receives the sender's heartbeats.
     pub mutually_reachable: bool,
+    /// Whether the sender has saved or restored sessions that the peer has yet to receive. Not sent below format 11.
+    pub is_owed_restored_sessions: bool,
 }
 
 /// A heartbeat decoding error.
@@ -207,7 +210,9 @@ impl Heartbeat {
             put(&peer.incarnation.node.to_le_bytes());
             put(&peer.incarnation.incarnation.to_le_bytes());
             put(&peer.last_heartbeat_age_ms.to_le_bytes());
+            let is_owed = peer.is_owed_restored_sessions && format >= Format::FIRST_WITH_RESTORE_HANDOVER;
             put(&[flag_if(peer.in_sync, FLAG_IN_SYNC)
+                | flag_if(is_owed, FLAG_OWED_RESTORED_SESSIONS)
                 | flag_if(peer.mutually_reachable, FLAG_MUTUALLY_REACHABLE)]);
         }
         if version != HEARTBEAT_VERSION_EXACT_LENGTH {
@@ -282,6 +287,7 @@ impl Heartbeat {
                 last_heartbeat_age_ms,
                 in_sync: flags & FLAG_IN_SYNC != 0,
                 mutually_reachable: flags & FLAG_MUTUALLY_REACHABLE != 0,
+                is_owed_restored_sessions: flags & FLAG_OWED_RESTORED_SESSIONS != 0,
             };
             seen_peers.try_push(entry).map_err(|_| HeartbeatError::InvalidLength(bytes.len()))?;
         }
@@ -407,6 +413,7 @@ mod tests {
             last_heartbeat_age_ms: n * 100,
             in_sync: n.is_multiple_of(2),
             mutually_reachable: n.is_multiple_of(3),
+            is_owed_restored_sessions: false,
         };
         let advert = |n: u8| {
             let winning_claim = ActiveNodeClaim {

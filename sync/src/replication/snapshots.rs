@@ -77,6 +77,7 @@ fn add_batches(snapshot: &mut Snapshot) {
         forwarded_packets: [23, 24],
         forwarded_bytes: [25, 26],
         path: SessionPath::UNKNOWN,
+        is_dormant: false,
     };
     let full = SessionRecord {
         origin: SessionOrigin {
@@ -222,6 +223,7 @@ fn add_heartbeats(snapshot: &mut Snapshot) {
             last_heartbeat_age_ms: 9,
             in_sync: false,
             mutually_reachable: true,
+            is_owed_restored_sessions: false,
         }]
         .into_iter()
         .collect(),

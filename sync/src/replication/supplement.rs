@@ -12,8 +12,19 @@ const COUNT_MAX: u64 = 1 << 60;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub(super) enum WireSupplement {
-    ReconnectingSyn { seq: u32, window: u16, payload_len: u16, mss: Option<u16>, window_scale: Option<u8> },
-    InheritedCounts { total: TrafficCounts, provisional: Option<TrafficCounts> },
+    ReconnectingSyn {
+        seq: u32,
+        window: u16,
+        payload_len: u16,
+        mss: Option<u16>,
+        window_scale: Option<u8>,
+    },
+    InheritedCounts {
+        total: TrafficCounts,
+        provisional: Option<TrafficCounts>,
+    },
+    /// Sets the record's `is_dormant`. Another supplement may follow.
+    Dormant,
 }
 
 impl From<SessionSupplement> for WireSupplement {
@@ -41,6 +52,7 @@ impl WireSupplement {
     /// `tuple` is that of the session.
     pub(super) fn validate(self, tuple: &Tuple) -> Option<SessionSupplement> {
         match self {
+            WireSupplement::Dormant => None,
             WireSupplement::ReconnectingSyn { seq, window, payload_len, mss, window_scale } => {
                 let syn = TcpHeaderFields {
                     seq,

@@ -30,6 +30,9 @@ impl SessionWorld {
         incarnation: NodeIncarnation,
         event: &SessionEvent,
     ) -> Result<(), SessionViolation> {
+        if self.unchecked_frames.is_some() {
+            return Ok(());
+        }
         let flow = flow_tuple(&event.tuple).and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
         let now = self.time.now;
         match event.kind {

@@ -27,9 +27,21 @@ impl SessionWorld {
         let (owned, used, capacity) = node.occupancy();
         node.peer_links.coordinator.set_advertised_state(true, owned, used, capacity);
         node.peer_links.coordinator.tick(clock);
+        self.send_heartbeats(node_index);
+        self.run_coordinator_commands(node_index);
+        let interval_us = u64::from(self.plan.heartbeat_interval_ms) * 1_000 / HEARTBEATS_PER_INTERVAL;
+        let when = now + self.rng.range(interval_us * 9 / 10, interval_us);
+        self.time.schedule(when, SessionSimEvent::Tick(node_index, incarnation));
+        Ok(())
+    }
+
+    pub(super) fn send_heartbeats(&mut self, node_index: usize) {
+        let (now, format) = (self.time.now, self.plan.format);
+        let Some(node) = self.unpaused_node(node_index) else { return };
+        let clock = node.clock(now);
         let peers: Vec<NodeIncarnation> = node.peer_links.peer_incarnations.values().copied().collect();
         let heartbeats: Vec<_> =
-            peers.iter().map(|to| (*to, node.peer_links.build_heartbeat(*to, clock))).collect();
+            peers.iter().map(|to| (*to, node.peer_links.build_heartbeat(*to, format, clock))).collect();
         for (to, bytes) in heartbeats {
             let to = usize::from(to.node) - 1;
             for (delay, corrupted) in self.net.send_datagram(node_index, to, &mut self.rng, &mut self.counts)
@@ -41,11 +53,6 @@ impl SessionWorld {
                 self.time.schedule(now + delay, SessionSimEvent::Heartbeat { to, bytes });
             }
         }
-        self.run_coordinator_commands(node_index);
-        let interval_us = u64::from(self.plan.heartbeat_interval_ms) * 1_000 / HEARTBEATS_PER_INTERVAL;
-        let when = now + self.rng.range(interval_us * 9 / 10, interval_us);
-        self.time.schedule(when, SessionSimEvent::Tick(node_index, incarnation));
-        Ok(())
     }
 
     /// Delivers a heartbeat to a node. The heartbeat is lost if the node is paused or dead.
@@ -285,7 +292,9 @@ impl SessionWorld {
     /// Returns true if a node is running, is not paused and reports that it is in sync.
     pub(super) fn is_ready(&self, node_index: usize) -> bool {
         let node = self.machines[node_index].node.as_ref();
-        node.is_some_and(|n| n.paused_at.is_none() && n.peer_links.coordinator.is_in_sync())
+        node.is_some_and(|n| {
+            n.paused_at.is_none() && n.peer_links.departure.is_none() && n.peer_links.coordinator.is_in_sync()
+        })
     }
 
     /// Summarizes the state of every node, for failure messages.

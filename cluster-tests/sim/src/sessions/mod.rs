@@ -21,6 +21,8 @@ mod plan;
 mod policies;
 mod pressure;
 mod repair_checks;
+mod restart;
+mod restart_hosts;
 mod route_faults;
 mod routing;
 mod tcp_endpoint;
@@ -47,6 +49,8 @@ const CALM_PHASE_US: u64 = 5_000_000;
 const TRAFFIC_PAUSE_US: u64 = 300_000;
 /// One in this many seeds simulates a long resync instead of random faults.
 const SEEDS_PER_CATCH_UP: u64 = 37;
+/// One in this many restarts the whole cluster instead.
+const SEEDS_PER_RESTART: u64 = 9;
 
 /// Runs the simulation for one seed.
 ///
@@ -62,6 +66,9 @@ pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, Fai
     let mut world = SessionWorld::new(seed, log_events);
     let violation = catch_panic(|| match seed % SEEDS_PER_CATCH_UP {
         0 => world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
+        _ if seed.is_multiple_of(SEEDS_PER_RESTART) || seed >= 1 << 20 => {
+            world.simulate_restart(restart::Safeguards::ALL)
+        }
         _ => world.simulate(),
     })
     .err();

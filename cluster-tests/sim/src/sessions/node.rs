@@ -20,7 +20,6 @@ use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::{
     PeerReplicationStatus, ShardMessage, ShardReplicator, ShardReplicatorConfig,
 };
@@ -161,7 +160,7 @@ impl SessionSimNode {
             });
             let mut inbox: VecDeque<ShardMessage> = VecDeque::new();
             if plan.has_repair {
-                inbox.push_back(ShardMessage::SetFormat(Format::NEWEST));
+                inbox.push_back(ShardMessage::SetFormat(plan.format));
             }
             node.shard_queues.push(ShardQueues { shard, inbox, outbox: VecDeque::new(), events: Vec::new() });
         }

@@ -13,7 +13,7 @@ use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::coordinator::{
-    CoordinatorCommand, CoordinatorConfig, CoordinatorEvent, ReplicationCoordinator,
+    CoordinatorCommand, CoordinatorConfig, CoordinatorEvent, Departure, ReplicationCoordinator,
 };
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 use tidegate_sync::replication::frame::{FRAME_HEADER_BYTES, FrameKind, parse_header};
@@ -80,6 +80,8 @@ pub(super) struct PeerLink {
 pub(super) struct PeerLinks {
     local: NodeIncarnation,
     pub(super) coordinator: ReplicationCoordinator,
+    /// Takes the place of the coordinator once the node has announced its shutdown.
+    pub(super) departure: Option<Departure>,
     pub(super) links: BTreeMap<u16, PeerLink>,
     /// Each peer's incarnation as of its latest link. It determines the key that authenticates heartbeats.
     pub(super) peer_incarnations: BTreeMap<u16, NodeIncarnation>,
@@ -127,6 +129,7 @@ impl PeerLinks {
         PeerLinks {
             local,
             coordinator,
+            departure: None,
             links: BTreeMap::new(),
             peer_incarnations: BTreeMap::new(),
             replay_filters: BTreeMap::new(),
@@ -187,6 +190,7 @@ impl PeerLinks {
             });
         }
         self.coordinator.on_link_up(incarnation, link, now);
+        self.coordinator.on_peer_uptime(incarnation, sender_uptime_ms, now);
     }
 
     /// Removes a link, and notifies the shards and the coordinator. Does nothing unless `link` is the current
@@ -461,15 +465,18 @@ impl PeerLinks {
     }
 
     /// Builds a heartbeat for the peer `to`, authenticated with their shared key.
-    pub(super) fn build_heartbeat(&mut self, to: NodeIncarnation, now: Now) -> Vec<u8> {
+    pub(super) fn build_heartbeat(&mut self, to: NodeIncarnation, format: Format, now: Now) -> Vec<u8> {
         self.heartbeat_seq += 1;
         let mut heartbeat = Heartbeat { workers_ok: true, ..Heartbeat::new(self.local) };
         self.coordinator.fill_heartbeat(&mut heartbeat, now);
+        if self.departure.is_some() {
+            (heartbeat.workers_ok, heartbeat.in_sync) = (false, false);
+        }
         let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
         let path_index = (self.heartbeat_seq % MAX_HEARTBEAT_PATHS as u64 % 2) as u8;
         let length = heartbeat.encode(
             HeartbeatHeader { path_index, key_id: 0, sequence: self.heartbeat_seq },
-            Format::NEWEST,
+            format,
             &mut bytes,
         );
         let mut bytes = bytes[..length].to_vec();
@@ -490,7 +497,10 @@ impl PeerLinks {
         }
         if self.replay_filters.entry(incarnation).or_default().accept_and_count_skipped(header).is_some() {
             self.heartbeats_rejected -= 1;
-            self.coordinator.on_heartbeat(&heartbeat, now);
+            match &mut self.departure {
+                Some(departure) => departure.on_heartbeat(&heartbeat),
+                None => self.coordinator.on_heartbeat(&heartbeat, now),
+            }
         }
     }
 }

@@ -4,6 +4,7 @@ use super::uplinks::{UplinkLayout, UplinkPlan};
 use crate::net::Impairments;
 use crate::rng::Rng;
 use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_sync::format::Format;
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 
 /// The parameters of one run, derived from its seed.
@@ -50,6 +51,9 @@ pub(super) struct SessionSimPlan {
     pub(super) long_fault: Option<LongFault>,
     /// Ends the run with a flood of finished flows.
     pub(super) has_pressure_phase: bool,
+    /// True if the rules have `tcp_rst`.
+    pub(super) sends_resets: bool,
+    pub(super) format: Format,
 }
 
 /// A single fault that lasts until the nodes have drawn different conclusions about the same sessions.
@@ -106,6 +110,8 @@ impl SessionSimPlan {
             check_interval_us: 200_000,
             long_fault: None,
             has_pressure_phase: false,
+            sends_resets: false,
+            format: Format::NEWEST,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut side_rng = Rng::new(rng.clone().next());

@@ -69,6 +69,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
              destination = [\"any\"]\napplication = [\"{kind:?}\"]\naction = \"{action}\"\n",
             revision % 3,
         ));
+        out.push_str(if plan.sends_resets && kind.is_tcp() { "tcp_rst = true\n" } else { "" });
     }
     if has_second_zone {
         out.push_str("[[zone]]\nname = \"second\"\n");

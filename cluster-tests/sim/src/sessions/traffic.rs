@@ -203,7 +203,9 @@ impl SessionWorld {
         for outcome in outcomes {
             self.handle_frame_outcome(node_index, outcome)?;
         }
-        self.log_table_changes(node_index);
+        if self.unchecked_frames.is_none() {
+            self.log_table_changes(node_index);
+        }
         self.send_streams(node_index);
         let has_work = self.unpaused_node(node_index).is_some_and(|node| node.has_queued_work());
         let delay = if has_work { BUSY_POLL_INTERVAL_US } else { IDLE_POLL_INTERVAL_US };
@@ -217,6 +219,12 @@ impl SessionWorld {
         node_index: usize,
         outcome: FrameOutcome,
     ) -> Result<(), SessionViolation> {
+        if let Some(frames) = &mut self.unchecked_frames {
+            if let FrameOutcome::Transmitted(bytes) = outcome {
+                frames.push((node_index, bytes));
+            }
+            return Ok(());
+        }
         match outcome {
             // A generated reset has no flow number, so it is not delivered. The hosts time out instead.
             FrameOutcome::Transmitted(bytes) if frame::is_generated_reset(&bytes) => {

@@ -95,6 +95,8 @@ pub(super) struct SessionWorld {
     /// The latest policy revision. `revision_denies` records for each revision whether it denies `UdpSometimesDenied` flows.
     pub(super) revision: u32,
     pub(super) revision_denies: Vec<bool>,
+    /// If set, collects the transmitted frames with their nodes, for hosts that make their own checks. The oracle is off.
+    pub(super) unchecked_frames: Option<Vec<(usize, Vec<u8>)>>,
     /// The event log: time, related flow and description. `None` if logging is disabled.
     pub(super) event_log: Option<Vec<(u64, Option<usize>, String)>>,
 }
@@ -124,6 +126,7 @@ impl SessionWorld {
             latest_fault_id: 0,
             revision: 1,
             revision_denies: vec![false, false],
+            unchecked_frames: None,
             event_log: log_events.then(Vec::new),
         };
         for event in [SessionSimEvent::MaintainLinks, SessionSimEvent::CheckInvariants] {

@@ -165,6 +165,7 @@ fn plausible_record(
         forwarded_packets: [1, 0],
         forwarded_bytes: [60, 0],
         path: SessionPath::UNKNOWN,
+        is_dormant: false,
     }
 }
 

@@ -112,9 +112,10 @@ impl Forwarder {
     }
 
     /// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
-    /// node that is not in sync with its peers must not, because it may be missing sessions.
+    /// node that is not in sync with its peers, or awaits their saved sessions, must not, because it may be missing sessions.
     pub(in crate::engine) fn may_reject_sessionless(&self, state: &ShardState) -> bool {
         state.ownership().is_in_sync()
+            && state.cluster_view.as_ref().is_none_or(|view| !view.restart.awaits_saved_sessions)
     }
 
     /// Parks a packet that is about to be dropped for `reason`, if it may be an early packet. Returns true if

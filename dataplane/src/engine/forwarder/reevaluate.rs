@@ -107,8 +107,9 @@ impl Forwarder {
         hot.policy_stamp = stamp;
         hot.flags &= !hot_flag::NEEDS_REEVALUATION;
         state.sessions.set_rule_logging_enabled(slot, decision.should_log);
-        if state.settings().set_replicated(slot, decision.is_replicated) {
-            // The session was local to this node and must now be replicated.
+        let was_dormant = state.sessions.wake(slot);
+        if state.settings().set_replicated(slot, decision.is_replicated) || was_dormant {
+            // The peers lack the session, or do not count it towards their limits yet.
             state.replication.log_urgent_change(
                 &state.sessions,
                 &mut state.counters.replication,

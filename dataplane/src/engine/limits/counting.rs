@@ -126,7 +126,8 @@ impl Limits {
             | flag_if(is_open && has_limit, count_flag::NAMED_LIMIT_SESSIONS)
             | flag_if(is_handshake, count_flag::HANDSHAKE)
             | flag_if(is_handshake && has_limit, count_flag::NAMED_LIMIT_HANDSHAKES);
-        self.set_counts(sessions, slot, wanted, real_destination);
+        let exempt = flag_if(sessions.is_dormant(slot), CONFIGURED_LIMIT_FLAGS);
+        self.set_counts(sessions, slot, wanted & !exempt, real_destination);
     }
 
     /// Removes the session from all counts. Call this before removing the session.

@@ -221,6 +221,7 @@ pub(in crate::engine) struct Replication {
     has_echo_only_peer: bool,
     /// True if all nodes understand session supplements and the displacement claim.
     pub(in crate::engine) peers_support_supplements: bool,
+    pub(in crate::engine) peers_support_restore_handover: bool,
     /// When a peer last dropped out of the view.
     pub(in crate::engine) peer_lost_at: Option<Now>,
 }
@@ -268,6 +269,7 @@ impl Replication {
             peers_support_format_1: false,
             has_echo_only_peer: false,
             peers_support_supplements: false,
+            peers_support_restore_handover: false,
             peer_lost_at: None,
         }
     }

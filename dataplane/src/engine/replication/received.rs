@@ -147,14 +147,15 @@ impl Replication {
         last_seen_ms: u32,
     ) {
         let id = received.record.origin.id;
-        let is_from_owner = cluster_view.is_none_or(|view| view.owner(id) == received.sender);
+        let reaches_owner =
+            received.record.is_dormant || cluster_view.is_none_or(|view| view.owner(id) == received.sender);
         let Some(r) = &mut self.active else { return };
         r.session_meta.clear(slot);
         // If the record came from a node other than the owner, the owner may have ended the session without
         // ever sending it here. Mark the replica's refresh as overdue, so that the sweep sends it to the
         // owner.
         let sent_ms =
-            if is_from_owner { last_seen_ms } else { last_seen_ms.wrapping_sub(FORCE_REFRESH_BACKDATE_MS) };
+            if reaches_owner { last_seen_ms } else { last_seen_ms.wrapping_sub(FORCE_REFRESH_BACKDATE_MS) };
         r.session_meta.set_synced_last_seen_ms(slot, sent_ms);
         let meta = r.session_meta.get_mut(slot);
         meta.set_superseded_id(received.record.origin.superseded_session);

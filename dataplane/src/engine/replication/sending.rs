@@ -299,9 +299,31 @@ impl Replication {
         }
     }
 
-    /// Returns true if this node has ever logged the session.
-    pub(in crate::engine) fn was_ever_in_change_log(&self, slot: SlotId) -> bool {
-        self.active.as_ref().is_some_and(|r| r.session_meta.get(slot).newest_change_log_seq != 0)
+    /// Returns true if this node has ever logged the session, or has restored it.
+    pub(in crate::engine) fn may_have_sent(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        self.active.as_ref().is_some_and(|r| {
+            r.session_meta.get(slot).newest_change_log_seq != 0
+                || self.is_dormant_from_own_file(sessions, slot)
+        })
+    }
+
+    pub(in crate::engine) fn is_dormant_from_own_file(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        sessions.is_dormant(slot) && self.has_seen_local_packet(slot)
+    }
+
+    /// Leaves a restored session to the resync that follows the restore. Older peers get it as a change.
+    pub(in crate::engine) fn add_restored_session(
+        &mut self,
+        sessions: &Sessions,
+        counters: &mut ReplicationCounters,
+        slot: SlotId,
+        now: Now,
+    ) {
+        let Some(r) = &mut self.active else { return };
+        r.session_meta.set_synced_last_seen_ms(slot, sessions.hot(slot).last_seen_ms);
+        if !self.peers_support_restore_handover {
+            self.log_session(sessions, counters, slot, now);
+        }
     }
 }
 

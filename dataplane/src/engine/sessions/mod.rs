@@ -5,10 +5,12 @@
 //! |---|---|
 //! | `fastpath` | Merging XDP fast path counters, and removing sessions from the fast path |
 //! | `expiry` | The effective idle timeout of each class |
+//! | `dormant` | Restored sessions that have had no packet yet |
 //! | `origins` | Session counts per originating node |
 //! | `counters` | Counts of sessions that expired early |
 
 mod counters;
+mod dormant;
 mod expiry;
 mod fastpath;
 mod origins;
@@ -67,6 +69,8 @@ pub(in crate::engine) struct Sessions {
     unreserved_slots: u32,
     /// Maximum number of unfinished TCP handshakes (`limits.half_open_percent`).
     handshakes_max: u32,
+    /// One bit per slot. Empty until a session is restored.
+    dormant_bitmap: Vec<u64>,
 }
 
 impl Deref for Sessions {
@@ -84,6 +88,7 @@ impl Sessions {
             unreserved_slots: table.capacity(),
             handshakes_max: u32::MAX,
             table,
+            dormant_bitmap: Vec::new(),
             expiry_times: ExpiryTimes::default(),
             fastpath_shard: FastPathShard::default(),
             session_counts_by_creator: OriginSessionCounts::default(),
@@ -201,6 +206,7 @@ impl Sessions {
         cold: ColdLines,
     ) -> &mut HotLine {
         self.session_counts_by_creator.add(cold.id());
+        self.wake(slot);
         let (hot, stored_cold) = self.table.hot_and_cold_mut(slot);
         *stored_cold = cold;
         if is_key_forward {

@@ -68,7 +68,8 @@ impl Ending<'_> {
     /// Returns true if a peer may have picked up the connection midstream, and so knows nothing about this session.
     fn may_continue_in_other_session(&self, slot: SlotId) -> bool {
         let is_replicated: bool = !self.sessions.is_local_only(slot)
-            && (self.sessions.is_shared_with_peer(slot) || self.replication.was_ever_in_change_log(slot));
+            && (self.sessions.is_shared_with_peer(slot)
+                || self.replication.may_have_sent(self.sessions, slot));
         self.replication.is_enabled()
             && !is_replicated
             && self.policy.as_ref().is_some_and(|it| !it.tcp().syn_check || it.tcp().has_unchecked_rules)
@@ -162,7 +163,7 @@ impl Ending<'_> {
     /// whose TCP flags show the owner that the connection closed.
     pub(super) fn discard_replica(&mut self, slot: SlotId) {
         self.counters.replication.replicas_discarded += 1;
-        let was_logged = self.replication.was_ever_in_change_log(slot);
+        let was_logged = self.replication.may_have_sent(self.sessions, slot);
         let deletion = deletion_record(self.sessions, slot, EndReason::Aged, self.clock);
         if was_logged
             && deletion.tuple.protocol == proto::TCP

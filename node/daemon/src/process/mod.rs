@@ -3,6 +3,7 @@
 pub(crate) mod assemble;
 pub(crate) mod caps;
 pub(crate) mod fastpath;
+mod last_stop;
 pub(crate) mod logging;
 pub(crate) mod ready_file;
 mod saturation;

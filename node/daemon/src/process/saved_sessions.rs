@@ -1,5 +1,6 @@
 //! Keeps the sessions of a standalone node, or of a cluster's last running node, across a clean restart.
 
+use super::last_stop;
 use crate::core::NodeCore;
 use crate::replication::NodeReplicationState;
 use futures::FutureExt;
@@ -15,6 +16,7 @@ use tidegate_dataplane::session::State;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::PeerNameTable;
 use tidegate_sync::replication::saved_sessions::{SavedSessions, SessionFileWriter};
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_util::files::{create_directory_durably, remove_durably, write_without_sync};
 use tidegate_workers::replicated_engine::ReplicatedEngine;
 use tokio::task::JoinSet;
@@ -114,14 +116,14 @@ pub(super) fn spawn_member_restore(
     tasks: &mut JoinSet<()>,
 ) {
     replication.expect_restore();
+    let peers = last_stop::read_peers(&core.config.cluster.state_directory, saved.incarnation);
     let restore = async move {
         let restorable: Result<(), String> =
-            replication.wait_until_restorable(&core, saved.downtime_ms).await;
+            replication.wait_until_restorable(&core, saved.downtime_ms, peers.as_deref()).await;
         if !replication.begin_restore() {
             return;
         }
-        let is_removed: bool =
-            tokio::task::spawn_blocking(move || remove(&core.config)).await.unwrap_or(false);
+        let is_removed = run_blocking(|| remove(&core.config));
         if let Err(reason) = restorable {
             tracing::info!("discarding the saved sessions: {reason}");
         } else if is_removed {
@@ -129,7 +131,7 @@ pub(super) fn spawn_member_restore(
             let result = replication.insert_saved_sessions(&mut saved, &mut restored).await;
             log_restore(result, restored, saved.read_count);
         }
-        replication.finish_restore();
+        replication.finish_restore(&core, saved.read_count);
     };
     // The daemon stops when one of `tasks` ends.
     tasks.spawn(restore.then(|()| std::future::pending()).boxed());

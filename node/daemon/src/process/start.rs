@@ -1,5 +1,6 @@
 //! The daemon's startup and shutdown sequence.
 
+use super::last_stop;
 use crate::cluster::{MemberStarter, run_policy_activation};
 use crate::control::{self, ControlSocket, control_router, metrics_router};
 use crate::core::journal;
@@ -302,6 +303,9 @@ async fn run_daemon(
         gateway_runtime,
     };
     let (node, xdp) = assemble_node(params, &mut tasks)?;
+    if last_stop::take_sessions_on_peer(&node.core.config.cluster.state_directory) {
+        node.replication.await_saved_sessions_of_peers();
+    }
     node.core.membership.set_cluster(member_cluster);
     if let Some(saved) = member_sessions {
         saved_sessions::spawn_member_restore(node.core.clone(), node.replication.clone(), saved, &mut tasks);
@@ -354,7 +358,7 @@ async fn run_daemon(
         replication::release_nat_ports_at_shutdown(&cluster).await;
     }
     // Announce the departure before forwarding stops, so that peers need not wait for a heartbeat timeout.
-    let is_last_node: bool = node.replication.flush_and_stop().await;
+    let departure = node.replication.flush_and_stop().await;
     // Transfer Raft leadership while this node still forwards.
     if let Some(cluster) = node.core.membership.cluster()
         && tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, cluster.shutdown()).await.is_err()
@@ -363,9 +367,16 @@ async fn run_daemon(
     }
     tasks.shutdown().await;
     node.core.address_lists.merge_files_at_shutdown(SHUTDOWN_STEP_TIMEOUT).await;
-    if may_save && (is_last_node || node.core.membership.cluster().is_none()) {
+    let (directory, is_member) =
+        (&node.core.config.cluster.state_directory, node.core.membership.cluster().is_some());
+    let is_clean_member_stop = is_member && !node.is_witness() && stop_reason != TASK_EXITED_REASON;
+    if is_clean_member_stop && departure.as_ref().is_none_or(|it| it.awaits_saved_sessions) {
+        last_stop::mark_sessions_on_peer(directory);
+    }
+    if may_save && departure.as_ref().map_or(!is_member, |it| it.must_save) {
         saved_sessions::save(&node.core, incarnation).await;
-        crate::gateway::saved_peers::save(&node.gateway, &node.core.config.cluster.state_directory);
+        departure.into_iter().for_each(|it| last_stop::save_peers(directory, incarnation, it.peers));
+        crate::gateway::saved_peers::save(&node.gateway, directory);
     }
     node.load_history.save_at_shutdown().await;
     node.core.journal.flush();

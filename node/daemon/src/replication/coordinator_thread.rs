@@ -1,7 +1,7 @@
 //! Runs the replication coordinator on the heartbeat thread: feeds it messages and executes its commands. The
 //! coordinator decides which peers are alive and when a resync is needed.
 
-use super::{NodeReplicationState, RestorePhase, lock};
+use super::{NodeReplicationState, lock};
 use crate::redundancy::GroupManager;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,8 +28,8 @@ const STATUS_PUBLISH_INTERVAL_MS: u64 = 50;
 pub(super) enum CoordinatorMessage {
     /// An event from the shard of the given worker.
     ShardEvent(u16, ShardEvent),
-    /// A link to a peer came up: the peer's incarnation and the link number.
-    LinkUp(NodeIncarnation, u64),
+    /// A link to a peer came up: the peer's incarnation, the link number, and the peer's uptime in milliseconds.
+    LinkUp(NodeIncarnation, u64, u64),
     /// A link went down: the node id and the link number.
     LinkDown(u16, u64),
     /// A peer reports whether it has capacity for this node's sessions.
@@ -72,9 +72,12 @@ pub(super) struct CoordinatorThread {
 impl CoordinatorThread {
     pub(super) fn new(
         replication: Arc<NodeReplicationState>,
-        coordinator: ReplicationCoordinator,
+        mut coordinator: ReplicationCoordinator,
         now: Now,
     ) -> CoordinatorThread {
+        if replication.awaits_saved_sessions.swap(false, Ordering::Relaxed) {
+            coordinator.await_saved_sessions();
+        }
         let worker_progress = vec![
             WorkerLoopProgress { loop_count: 0, loop_count_changed_at: now };
             usize::from(replication.workers.worker_count())
@@ -98,7 +101,10 @@ impl CoordinatorThread {
     fn handle_message(&mut self, message: CoordinatorMessage, now: Now) {
         let c = &mut self.coordinator;
         match message {
-            CoordinatorMessage::LinkUp(incarnation, link) => c.on_link_up(incarnation, link, now),
+            CoordinatorMessage::LinkUp(incarnation, link, uptime_ms) => {
+                c.on_link_up(incarnation, link, now);
+                c.on_peer_uptime(incarnation, uptime_ms, now);
+            }
             CoordinatorMessage::LinkDown(node, link) => c.on_link_down(node, link, now),
             CoordinatorMessage::PeerCapacity(node, has_capacity) => {
                 c.set_peer_has_capacity(node, has_capacity)
@@ -272,7 +278,7 @@ impl HeartbeatHandler for CoordinatorThread {
     }
 
     fn tick(&mut self, now: Now) {
-        self.coordinator.set_restore_pending(*self.replication.restore_phase.borrow() != RestorePhase::Done);
+        self.coordinator.set_restore_state(self.replication.restore_state(), now);
         loop {
             let next = lock(&self.replication.coordinator_receiver).try_recv();
             match next {
@@ -304,8 +310,8 @@ impl HeartbeatHandler for CoordinatorThread {
             self.group_manager.release_groups();
             self.coordinator.departure(now)
         });
-        let Some(is_last_node) = departure.is_last_node(now) else { return false };
-        self.replication.has_left_as_last_node.store(is_last_node, Ordering::Relaxed);
+        let Some(outcome) = departure.outcome(now) else { return false };
+        *lock(&self.replication.departure_outcome) = Some(outcome);
         true
     }
 

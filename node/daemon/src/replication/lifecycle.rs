@@ -20,7 +20,7 @@ use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::ShardMessage;
-use tidegate_sync::replication::coordinator::{CoordinatorConfig, ReplicationCoordinator};
+use tidegate_sync::replication::coordinator::{CoordinatorConfig, DepartureOutcome, ReplicationCoordinator};
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_sync_net::replicate::{
@@ -271,9 +271,9 @@ impl NodeReplicationState {
         *lock(&self.peer_counters_by_node) = BTreeMap::new();
     }
 
-    /// Sends the final session updates to the peers, then announces this node's departure. Returns true if this
-    /// node was replicating, and no peer stays running and in sync.
-    pub(crate) async fn flush_and_stop(&self) -> bool {
+    /// Sends the final session updates to the peers, then announces this node's departure. Returns `None` if this
+    /// node was not replicating.
+    pub(crate) async fn flush_and_stop(&self) -> Option<DepartureOutcome> {
         let has_peers = self.cluster_view().is_some_and(|view| view.alive_nodes().len() > 1);
         if has_peers
             && tokio::time::timeout(
@@ -289,7 +289,8 @@ impl NodeReplicationState {
             );
         }
         self.stop_transport().await;
-        self.should_run_coordinator() && self.has_left_as_last_node.load(Ordering::Relaxed)
+        let outcome = lock(&self.departure_outcome).take();
+        outcome.filter(|_| self.should_run_coordinator())
     }
 
     /// Replicates sessions with unreported packets, and waits for the peers' acknowledgements. With a filter, only

@@ -68,10 +68,13 @@ impl LinkObserver for LinkHandler {
                 uptime_ms: sender_uptime_ms,
             }));
         }
-        lock(&replication.peer_uptimes).record(incarnation.node, sender_uptime_ms, replication.now());
         lock(&replication.links_by_node)
             .insert(incarnation.node, EstablishedPeerLink { link_number, feedback_sender: feedback });
-        replication.send_to_coordinator(CoordinatorMessage::LinkUp(incarnation, link_number));
+        replication.send_to_coordinator(CoordinatorMessage::LinkUp(
+            incarnation,
+            link_number,
+            sender_uptime_ms,
+        ));
         let local_incarnation = replication.cluster_view().map_or(incarnation, |view| view.local_node);
         let config = |stream_index| BatchReaderConfig {
             sender: incarnation,

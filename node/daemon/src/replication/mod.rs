@@ -53,7 +53,7 @@ use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_sync::groups::OperatorRequest;
-use tidegate_sync::replication::coordinator::{CoordinatorStatus, PeerUptimes};
+use tidegate_sync::replication::coordinator::{CoordinatorStatus, DepartureOutcome, RestoreState};
 use tidegate_sync::replication::{RejectReason, ResyncReason, ShardMessage};
 use tidegate_sync_net::replicate::ReplicationTransport;
 use tidegate_util::lock;
@@ -88,7 +88,7 @@ enum RestorePhase {
     /// The daemon is stopping, and leaves the file to its next start.
     Cancelled,
     /// The sessions were restored or discarded, or there were none.
-    Done,
+    Finished(RestoreState),
 }
 
 /// A node's replication state. It exists from startup, and is idle while the node is not in a cluster.
@@ -120,9 +120,10 @@ pub(crate) struct NodeReplicationState {
     /// acknowledgement they are waiting for.
     do_peers_flag_urgent_batches: AtomicBool,
     restore_phase: watch::Sender<RestorePhase>,
-    peer_uptimes: Mutex<PeerUptimes>,
-    /// True if no peer stayed running and in sync when the transport last stopped.
-    has_left_as_last_node: AtomicBool,
+    /// For the coordinator, which takes it when it starts.
+    awaits_saved_sessions: AtomicBool,
+    /// Set when the transport stops.
+    departure_outcome: Mutex<Option<DepartureOutcome>>,
     /// On a witness, the roles in each redundancy group according to the nodes' heartbeats.
     witnessed_group_roles: Arc<Mutex<Vec<witness::GroupRoles>>>,
 }
@@ -156,9 +157,9 @@ impl NodeReplicationState {
             transport: Mutex::default(),
             should_run_coordinator: AtomicBool::new(false),
             do_peers_flag_urgent_batches: AtomicBool::new(false),
-            restore_phase: watch::Sender::new(RestorePhase::Done),
-            peer_uptimes: Mutex::default(),
-            has_left_as_last_node: AtomicBool::new(false),
+            restore_phase: watch::Sender::new(RestorePhase::Finished(RestoreState::Done)),
+            departure_outcome: Mutex::default(),
+            awaits_saved_sessions: AtomicBool::new(false),
             witnessed_group_roles: Arc::default(),
         })
     }

@@ -55,6 +55,7 @@ impl NodeReplicationState {
             node_id: coordinator.local_incarnation.node,
             incarnation: coordinator.local_incarnation.incarnation,
             in_sync: coordinator.in_sync,
+            restoring: coordinator.is_restoring,
             out_of_sync_cause: coordinator.sync_wait_reason.map(|w| w.name().to_owned()),
             awaited_peers: coordinator
                 .peers_with_incoming_resync_pending
@@ -250,6 +251,7 @@ fn heartbeat_state_name(state: PeerHeartbeatState) -> &'static str {
 fn basic_sync_status(c: &CoordinatorStatus, names: &BTreeMap<u16, String>) -> SyncStatus {
     SyncStatus {
         in_sync: c.in_sync,
+        restoring: c.is_restoring,
         out_of_sync_cause: c.sync_wait_reason.map(|w| w.name().to_owned()),
         awaited_peers: c.peers_with_incoming_resync_pending.iter().map(|n| node_name(names, *n)).collect(),
         is_table_full: c.is_table_full,

@@ -1,14 +1,15 @@
 //! Restores a member's saved sessions into its running workers.
 
 use super::membership::participates_in_replication;
-use super::{NodeReplicationState, RestorePhase, lock};
+use super::{NodeReplicationState, RestorePhase};
 use crate::core::NodeCore;
 use crate::policy::PeerNameLearner;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tidegate_dataplane::engine::Engine;
 use tidegate_dataplane::session::replica::SessionRecord;
-use tidegate_sync::replication::coordinator::RestoreDecision;
+use tidegate_sync::replication::coordinator::{PeerAtSave, RestoreDecision, RestoreState};
 use tidegate_sync::replication::saved_sessions::SavedSessions;
 use tidegate_workers::WORKER_CALL_TIMEOUT;
 
@@ -22,11 +23,17 @@ impl NodeReplicationState {
         self.restore_phase.send_replace(RestorePhase::Waiting);
     }
 
+    /// Keeps the node from resetting connections that a peer may restore. Call this before replication starts.
+    pub(crate) fn await_saved_sessions_of_peers(&self) {
+        self.awaits_saved_sessions.store(true, Ordering::Relaxed);
+    }
+
     /// Waits until the sessions can be restored, or returns the reason to discard them.
     pub(crate) async fn wait_until_restorable(
         &self,
         core: &NodeCore,
         downtime_ms: u64,
+        peers_at_save: Option<&[PeerAtSave]>,
     ) -> Result<(), String> {
         loop {
             let cluster = core
@@ -39,7 +46,7 @@ impl NodeReplicationState {
                 return Err("this node has no policy that it can enforce".to_owned());
             }
             let status = self.coordinator_status.load_full();
-            let decision = status.and_then(|it| lock(&self.peer_uptimes).restore_decision(&it, downtime_ms));
+            let decision = status.and_then(|it| it.restore_decision(downtime_ms, peers_at_save));
             if let Some(RestoreDecision::Discard { node }) = decision {
                 return Err(format!("node {node} has been running in the meantime"));
             }
@@ -66,8 +73,17 @@ impl NodeReplicationState {
         self.end_restore_wait(RestorePhase::Inserting)
     }
 
-    pub(crate) fn finish_restore(&self) {
-        self.restore_phase.send_replace(RestorePhase::Done);
+    pub(crate) fn finish_restore(&self, core: &NodeCore, sessions_read: usize) {
+        let format = core.membership.cluster().map(|it| it.subscribe_state().borrow().format);
+        let state = RestoreState::after(sessions_read, format.unwrap_or_default());
+        self.restore_phase.send_replace(RestorePhase::Finished(state));
+    }
+
+    pub(super) fn restore_state(&self) -> RestoreState {
+        match *self.restore_phase.borrow() {
+            RestorePhase::Finished(state) => state,
+            _ => RestoreState::Pending,
+        }
     }
 
     /// Cancels a restore that has not begun, and returns true. Waits for one that has.
@@ -81,7 +97,9 @@ impl NodeReplicationState {
 
     /// Waits until no saved session can enter the table any more.
     pub(crate) async fn wait_for_restore(&self) {
-        drop(self.restore_phase.subscribe().wait_for(|phase| *phase == RestorePhase::Done).await);
+        drop(
+            self.restore_phase.subscribe().wait_for(|phase| matches!(phase, RestorePhase::Finished(_))).await,
+        );
     }
 
     fn end_restore_wait(&self, next: RestorePhase) -> bool {

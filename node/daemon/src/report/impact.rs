@@ -18,6 +18,8 @@ pub(crate) struct ClusterReadiness {
     pub(crate) issues_by_node: BTreeMap<u64, Vec<ReadinessIssue>>,
     /// The pairs of live nodes that cannot replicate, in both orders.
     pub(crate) failed_links: BTreeSet<(u16, u16)>,
+    /// True while some node has restored sessions that a peer lacks.
+    pub(crate) is_handover_running: bool,
 }
 
 impl ClusterReadiness {
@@ -63,6 +65,10 @@ fn member_loss_impact(
         problems.push("no other node is available to forward traffic".to_owned());
     } else if lost_member.role == MemberRole::Node && in_sync_peers().next().is_none() {
         problems.push("connections could be lost because no other node is in sync".to_owned());
+    } else if lost_member.role == MemberRole::Node && nodes.is_handover_running {
+        problems.push(
+            "connections could be lost because restored sessions are still being replicated".to_owned(),
+        );
     } else if lost_member.role == MemberRole::Node && groups.groups.is_empty() {
         // Without groups, routers send traffic to the surviving nodes, so at least one of them must be ready.
         let issues =
@@ -256,6 +262,7 @@ mod tests {
     fn cluster_readiness(in_sync: &[u64]) -> ClusterReadiness {
         ClusterReadiness {
             in_sync_node_ids: in_sync.to_vec(),
+            is_handover_running: false,
             issues_by_node: BTreeMap::new(),
             failed_links: BTreeSet::new(),
         }

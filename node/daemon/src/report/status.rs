@@ -254,6 +254,10 @@ impl Node {
         ClusterReadiness {
             failed_links: health::collect(self, None).failed_links,
             in_sync_node_ids: impact::in_sync_node_ids(self.replication.cluster_view().as_deref()),
+            is_handover_running: self
+                .replication
+                .cluster_view()
+                .is_some_and(|it| it.restart.is_handover_running),
             issues_by_node: readiness::issues_by_node(self),
         }
     }

@@ -307,6 +307,7 @@ fn signed_heartbeat(incarnation: u32, header: HeartbeatHeader, key: &hmac::Key) 
         last_heartbeat_age_ms: 0,
         in_sync: false,
         mutually_reachable: true,
+        is_owed_restored_sessions: false,
     };
     let heartbeat = Heartbeat {
         workers_ok: true,

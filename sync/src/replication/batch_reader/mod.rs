@@ -336,12 +336,21 @@ impl BatchReader {
                 self.charge_record_to_rate_limit()
                     .and_then(|()| self.validator.validate_retained_timeout(&retained))
             }
+            WireBatchItem::Supplement(WireSupplement::Dormant) => {
+                let items = self
+                    .preceding_session
+                    .and_then(|(_, tuple)| decoded.items_by_shard.get_mut(usize::from(shard_of(&tuple))));
+                if let Some(ReceivedBatchItem::Session(record)) = items.and_then(|it| it.last_mut()) {
+                    record.is_dormant = true;
+                }
+                return Ok(());
+            }
             WireBatchItem::Supplement(wire) => {
                 decoded.record_counts.others += 1;
                 self.preceding_session.ok_or(RejectReason::InvalidSessionId).and_then(|(id, tuple)| {
                     let supplement = wire.validate(&tuple).ok_or(match wire {
                         WireSupplement::ReconnectingSyn { .. } => RejectReason::InvalidTcpState,
-                        WireSupplement::InheritedCounts { .. } => RejectReason::InvalidCounters,
+                        _ => RejectReason::InvalidCounters,
                     })?;
                     Ok((tuple, ReceivedBatchItem::Supplement { id, tuple, supplement }))
                 })

@@ -99,6 +99,7 @@ pub(in crate::replication) fn sample_session(
         forwarded_packets: [3, 4],
         forwarded_bytes: [180, 6000],
         path: SessionPath::UNKNOWN,
+        is_dormant: false,
     }
 }
 

@@ -123,6 +123,7 @@ impl RecordValidator {
                 forwarded_packets,
                 forwarded_bytes,
                 path,
+                is_dormant: false,
             }),
         ))
     }

@@ -20,7 +20,7 @@ impl ReplicationCoordinator {
             member.latest_outgoing_resync,
             member.resync_pending_since,
             member.is_table_full,
-        ) = (None, None, None, false);
+        ) = (None, None, member.is_owed_restored_sessions.then_some(now), false);
         if member.resync_completed_by_incarnation != Some(peer.incarnation) {
             (member.resync_completed_by_incarnation, member.last_resync_request) = (None, None);
             member.local_shards_without_capacity.clear();

@@ -21,12 +21,14 @@
 //!   broke;
 //! - while its session table has no capacity for the sessions that live peers own;
 //! - until it has restored or discarded the sessions that it saved before a restart;
+//! - at its start, while restored sessions travel between it and a peer that goes first;
 //! - while any of its workers is not running.
 //!
 //! A broken replication link changes nothing by itself while heartbeats continue: no node is dead, and having
 //! one in-sync node fewer would gain nothing.
 
 mod command;
+mod handover;
 mod links;
 mod outgoing_resyncs;
 mod policy_confirmation;
@@ -37,7 +39,8 @@ mod sync_state;
 mod tests;
 
 pub use command::{CoordinatorCommand, CoordinatorEvent};
-pub use restart::{Departure, PeerUptimes, RestoreDecision};
+pub use handover::RestoreState;
+pub use restart::{Departure, DepartureOutcome, PeerAtSave, RestoreDecision, UptimeReport};
 pub use status::{CoordinatorPeerStatus, CoordinatorStatus};
 pub use sync_state::{SessionSyncState, SyncWaitReason};
 
@@ -50,7 +53,7 @@ use outgoing_resyncs::StartedResync;
 use policy_confirmation::PolicyFreshnessCheck;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use tidegate_dataplane::session::owner::{ClusterLivenessView, NODES_MAX, NodeIncarnation};
+use tidegate_dataplane::session::owner::{ClusterLivenessView, NODES_MAX, NodeIncarnation, RestartProgress};
 use tidegate_dataplane::time::Now;
 
 /// Maximum number of queued commands. The oldest is dropped if the caller never polls. View changes and peer
@@ -90,6 +93,13 @@ struct MemberReplicationState {
     is_table_full: bool,
     /// Local shards that have no capacity for the peer's sessions.
     local_shards_without_capacity: BTreeSet<u16>,
+    /// Set from this node's restore until the peer has acknowledged a resync that began after it.
+    is_owed_restored_sessions: bool,
+    /// Set once the peer is known to have no saved sessions that this node lacks.
+    has_nothing_to_restore: bool,
+    /// The peer's latest incarnation that has been in sync.
+    last_synced_incarnation: Option<u32>,
+    uptime_report: Option<UptimeReport>,
 }
 
 /// A resync from a peer that some local shards have yet to apply.
@@ -109,6 +119,7 @@ struct ClusterViewInputs {
     is_local_node_in_sync: bool,
     failure_detection_ms: u32,
     has_unreachable_members: bool,
+    restart: RestartProgress,
 }
 
 /// Tracks peer liveness, the cluster view and this node's sync state.
@@ -132,6 +143,8 @@ pub struct ReplicationCoordinator {
     member_nodes: BTreeSet<u16>,
     is_cluster_member: bool,
     is_restore_pending: bool,
+    restored_at: Option<Now>,
+    awaits_saved_sessions: bool,
     sync_state: SessionSyncState,
     /// True if a peer has failed during the current wait to become in sync, before it had sent its sessions.
     has_lost_resync_sender: bool,
@@ -175,6 +188,8 @@ impl ReplicationCoordinator {
             member_nodes: BTreeSet::new(),
             is_cluster_member: false,
             is_restore_pending: false,
+            restored_at: None,
+            awaits_saved_sessions: false,
             sync_state: SessionSyncState::Waiting { since: now, reason: SyncWaitReason::Startup },
             all_workers_running: true,
             owned_sessions: 0,
@@ -365,6 +380,9 @@ impl ReplicationCoordinator {
         heartbeat.session_capacity = self.session_capacity;
         heartbeat.view_digest = self.cluster_view.owner_candidates_digest();
         heartbeat.seen_peers = self.failure_detector.seen_peers(now);
+        for peer in &mut heartbeat.seen_peers {
+            peer.is_owed_restored_sessions = self.owes_restored_sessions_to(peer.incarnation.node);
+        }
         heartbeat.timers = Some(self.failure_detector.config().timers());
         heartbeat.policy_revision = self.committed_policy_revision();
     }
@@ -465,6 +483,7 @@ impl ReplicationCoordinator {
         self.detect_lost_resync_sender(&before);
         self.detect_partition_end(&before, now);
         self.update_sync_state(now);
+        self.track_peer_restores(now);
         self.confirm_policy_if_current(now);
         let (dead, newly_alive) =
             (peers_excluding(&before, &self.alive_peers), peers_excluding(&self.alive_peers, &before));
@@ -490,11 +509,19 @@ impl ReplicationCoordinator {
     /// Rebuilds the view and publishes it if it has changed.
     fn update_cluster_view(&mut self) {
         let has_unreachable_members = self.member_state_by_peer.len() > self.alive_peers.len();
+        let restart = RestartProgress {
+            awaits_saved_sessions: self.awaits_saved_sessions,
+            owes_restored_sessions: self.member_state_by_peer.iter().any(|(node, member)| {
+                member.incarnation_and_link_number.is_some() && self.owes_restored_sessions_to(*node)
+            }),
+            is_handover_running: self.is_handover_running(),
+        };
         let view_inputs: ClusterViewInputs = ClusterViewInputs {
             alive_peers: self.alive_peers.clone(),
             is_local_node_in_sync: self.is_in_sync(),
             failure_detection_ms: self.failure_detector.timers().detection_ms,
             has_unreachable_members,
+            restart,
         };
         if self.last_cluster_view_inputs.as_ref() == Some(&view_inputs) {
             return;
@@ -506,7 +533,10 @@ impl ReplicationCoordinator {
         let alive = self.alive_peers.iter().map(|peer| peer.id);
         let mut view =
             ClusterLivenessView::new(self.local_incarnation, alive, in_sync.chain(local), detection_ms);
-        view.has_unreachable_members = has_unreachable_members;
+        (view.has_unreachable_members, view.restart) = (has_unreachable_members, restart);
+        if view.owner_candidates() != self.cluster_view.owner_candidates() {
+            self.restart_unfinished_handovers();
+        }
         if view != *self.cluster_view {
             self.cluster_view = Arc::new(view);
             self.queue_command(CoordinatorCommand::SetView(self.cluster_view.clone()));

@@ -52,9 +52,10 @@ impl ReplicationCoordinator {
 
     /// Records that `node` has acknowledged one local shard's part of a resync.
     pub fn on_resync_acked(&mut self, node: u16, resync_number: u64) {
-        let latest = self.member_state_mut(node).and_then(|member| member.latest_outgoing_resync.as_mut());
-        if let Some(latest) = latest.filter(|latest| latest.number == resync_number) {
+        let Some(member) = self.member_state_mut(node) else { return };
+        if let Some(latest) = member.latest_outgoing_resync.as_mut().filter(|it| it.number == resync_number) {
             latest.unacked_shards = latest.unacked_shards.saturating_sub(1);
+            member.is_owed_restored_sessions &= latest.unacked_shards > 0;
         }
     }
 

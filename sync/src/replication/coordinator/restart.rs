@@ -4,12 +4,33 @@
 use super::{CoordinatorStatus, ReplicationCoordinator};
 use crate::live_peer::LivePeer;
 use crate::replication::heartbeat::Heartbeat;
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
 /// A peer that has run for longer than this did not start together with this node.
 const PEER_UPTIME_MAX_MS: u64 = 120_000;
+/// A node that reaches no peer is in its first sync for at least this long.
+pub(super) const MEMBER_WAIT_MIN_MS: u64 = 3_000;
+
+/// What a node knew about a peer when it saved its sessions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeerAtSave {
+    pub node: u16,
+    pub incarnation: u32,
+    /// False while this incarnation was in its first sync, or was owed restored sessions.
+    pub had_all_sessions: bool,
+}
+
+/// What a stopping node must leave for its next start.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct DepartureOutcome {
+    /// True if no peer that stays has all sessions.
+    pub must_save: bool,
+    /// True if a peer may save, or has saved, sessions that this node will lack.
+    pub awaits_saved_sessions: bool,
+    pub peers: Vec<PeerAtSave>,
+}
 
 /// Finds out whether a peer keeps the sessions of a node that has announced its shutdown.
 ///
@@ -21,6 +42,8 @@ pub struct Departure {
     unanswered_peers: Vec<NodeIncarnation>,
     has_successor: bool,
     deadline: Now,
+    awaits_saved_sessions: bool,
+    peers: Vec<PeerAtSave>,
 }
 
 impl Departure {
@@ -35,18 +58,35 @@ impl Departure {
         }
     }
 
-    /// Returns whether this node must save the sessions, or `None` while a peer may still answer.
-    pub fn is_last_node(&self, now: Now) -> Option<bool> {
-        (self.has_successor || self.unanswered_peers.is_empty() || now >= self.deadline)
-            .then_some(!self.has_successor)
+    /// Returns `None` while a peer may still answer.
+    pub fn outcome(&self, now: Now) -> Option<DepartureOutcome> {
+        (self.has_successor || self.unanswered_peers.is_empty() || now >= self.deadline).then(|| {
+            DepartureOutcome {
+                must_save: !self.has_successor,
+                awaits_saved_sessions: self.has_successor || self.awaits_saved_sessions,
+                peers: self.peers.clone(),
+            }
+        })
     }
 }
 
 impl ReplicationCoordinator {
     /// Returns the state that must receive all heartbeats once this node has announced its shutdown.
     pub fn departure(&self, now: Now) -> Departure {
-        let in_sync = || self.alive_peers.iter().filter(|peer: &&LivePeer| peer.in_sync);
+        let in_sync = || {
+            self.alive_peers
+                .iter()
+                .filter(|peer: &&LivePeer| peer.in_sync && !self.owes_restored_sessions_to(peer.id.node))
+        };
+        let peers = self.member_state_by_peer.iter().filter_map(|(node, member)| {
+            let incarnation = member.uptime_report?.incarnation;
+            let had_all_sessions =
+                member.last_synced_incarnation == Some(incarnation) && !member.is_owed_restored_sessions;
+            Some(PeerAtSave { node: *node, incarnation, had_all_sessions })
+        });
         Departure {
+            peers: peers.collect(),
+            awaits_saved_sessions: self.awaits_saved_sessions,
             local_incarnation: self.local_incarnation,
             unanswered_peers: in_sync().map(|peer| peer.id).collect(),
             // Such a peer cannot answer, and may go on to clear sessions.
@@ -55,10 +95,41 @@ impl ReplicationCoordinator {
         }
     }
 
-    /// Keeps a starting node out of sync while it has saved sessions to restore, so that it neither allocates
-    /// their NAT ports nor resets their connections.
-    pub fn set_restore_pending(&mut self, is_pending: bool) {
-        self.is_restore_pending = is_pending;
+    /// Call this at the start if the last stop ended with [`DepartureOutcome::awaits_saved_sessions`]. The node then
+    /// resets no connection that a peer may still restore.
+    pub fn await_saved_sessions(&mut self) {
+        self.awaits_saved_sessions = true;
+    }
+
+    /// Records the uptime in the greeting of a link that has come up.
+    pub fn on_peer_uptime(&mut self, peer: NodeIncarnation, uptime_ms: u64, now: Now) {
+        if let Some(member) = self.member_state_mut(peer.node) {
+            member.uptime_report.take_if(|it| it.incarnation != peer.incarnation);
+            member.uptime_report.get_or_insert(UptimeReport {
+                incarnation: peer.incarnation,
+                uptime_ms,
+                received_at: now,
+            });
+        }
+    }
+
+    /// Notes which peers are past their first sync, and ends the wait for their saved sessions.
+    pub(super) fn track_peer_restores(&mut self, now: Now) {
+        let mut longest_uptime_ms = now.0;
+        for peer in self.alive_peers.iter().filter(|peer| peer.in_sync) {
+            let has_its_sessions = self.is_in_sync()
+                && !self.is_yet_to_resync(peer)
+                && !self.is_owed_restored_sessions_by(peer.id.node);
+            let Some(member) = self.member_state_by_peer.get_mut(&peer.id.node) else { continue };
+            member.last_synced_incarnation = Some(peer.id.incarnation);
+            member.has_nothing_to_restore |= has_its_sessions;
+            let report = member.uptime_report.filter(|_| has_its_sessions);
+            longest_uptime_ms = longest_uptime_ms.max(report.map_or(0, |it| it.uptime_ms));
+        }
+        // A node that has run for longer outdates every file.
+        self.awaits_saved_sessions &= longest_uptime_ms <= PEER_UPTIME_MAX_MS
+            && !(self.is_cluster_member
+                && self.member_state_by_peer.values().all(|it| it.has_nothing_to_restore));
     }
 }
 
@@ -72,30 +143,46 @@ pub enum RestoreDecision {
     },
 }
 
-/// The uptime that each peer reported on its first link, with the time of that report.
-#[derive(Default, Debug)]
-pub struct PeerUptimes(BTreeMap<u16, (u64, Now)>);
+/// The uptime that an incarnation of a peer reported on its first link.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UptimeReport {
+    incarnation: u32,
+    uptime_ms: u64,
+    received_at: Now,
+}
 
-impl PeerUptimes {
-    pub fn record(&mut self, node: u16, uptime_ms: u64, now: Now) {
-        self.0.entry(node).or_insert((uptime_ms, now));
+impl UptimeReport {
+    fn outdates_file(&self, node: u16, downtime_ms: u64, peers_at_save: Option<&[PeerAtSave]>) -> bool {
+        let is_this_run = |it: &&PeerAtSave| (it.node, it.incarnation) == (node, self.incarnation);
+        let allowed_before_save_ms = peers_at_save.map_or(0, |peers| match peers.iter().find(is_this_run) {
+            Some(peer) if peer.had_all_sessions => 0,
+            Some(_) => PEER_UPTIME_MAX_MS,
+            None => MEMBER_WAIT_MIN_MS,
+        });
+        self.uptime_ms > (allowed_before_save_ms + downtime_ms + self.received_at.0).min(PEER_UPTIME_MAX_MS)
     }
+}
 
+impl CoordinatorStatus {
     /// Decides about sessions that were saved `downtime_ms` before this node's clock started. Returns `None`
-    /// while it is too early.
-    pub fn restore_decision(&self, status: &CoordinatorStatus, downtime_ms: u64) -> Option<RestoreDecision> {
-        let running_peer = status.peers.iter().find(|peer| match self.0.get(&peer.node) {
-            Some((uptime_ms, at)) => *uptime_ms > (downtime_ms + at.0).min(PEER_UPTIME_MAX_MS),
-            None => peer.in_sync && status.is_member_wait_over,
+    /// while it is too early. Release 0.8.0 did not record `peers_at_save`.
+    pub fn restore_decision(
+        &self,
+        downtime_ms: u64,
+        peers_at_save: Option<&[PeerAtSave]>,
+    ) -> Option<RestoreDecision> {
+        let running_peer = self.peers.iter().find(|peer| match peer.uptime_report {
+            Some(report) => report.outdates_file(peer.node, downtime_ms, peers_at_save),
+            None => peer.in_sync && self.is_member_wait_over,
         });
         if let Some(peer) = running_peer {
             return Some(RestoreDecision::Discard { node: peer.node });
         }
-        let are_all_present: bool = !status.peers.is_empty()
-            && status.peers.iter().all(|peer| peer.alive && self.0.contains_key(&peer.node));
+        let are_all_present: bool = !self.peers.is_empty()
+            && self.peers.iter().all(|peer| peer.alive && peer.uptime_report.is_some());
         // The peers' sessions must arrive first, because they show which NAT ports are in use.
-        let has_peer_sessions: bool = status.peers_with_incoming_resync_pending.is_empty();
-        ((are_all_present || status.is_member_wait_over) && has_peer_sessions)
+        let has_peer_sessions: bool = self.peers_with_incoming_resync_pending.is_empty();
+        ((are_all_present || self.is_member_wait_over) && has_peer_sessions)
             .then_some(RestoreDecision::Restore)
     }
 }

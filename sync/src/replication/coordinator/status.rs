@@ -1,6 +1,6 @@
 //! Status reporting for the coordinator.
 
-use super::{ReplicationCoordinator, SessionSyncState, SyncWaitReason};
+use super::{ReplicationCoordinator, SessionSyncState, SyncWaitReason, UptimeReport};
 use crate::replication::failure_detector::{PeerAdvertisedState, PeerHeartbeatState};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
@@ -18,6 +18,8 @@ pub struct CoordinatorStatus {
     pub peers_with_incoming_resync_pending: Vec<u16>,
     /// Whether the session table has no capacity for some sessions that live peers own.
     pub is_table_full: bool,
+    /// Whether the saved sessions of one live node have yet to reach another.
+    pub is_restoring: bool,
     /// Whether unreachable members have had their time to appear.
     pub is_member_wait_over: bool,
     /// Whether all local workers are running.
@@ -57,6 +59,8 @@ pub struct CoordinatorPeerStatus {
     pub advertised_state: Option<PeerAdvertisedState>,
     /// Time since the peer's latest heartbeat arrived.
     pub last_heartbeat_age_ms: Option<u64>,
+    /// `None` until the peer has connected.
+    pub uptime_report: Option<UptimeReport>,
 }
 
 impl ReplicationCoordinator {
@@ -71,6 +75,7 @@ impl ReplicationCoordinator {
             sync_wait_reason,
             peers_with_incoming_resync_pending: self.peers_yet_to_resync(),
             is_table_full: self.is_full_for_live_peer(),
+            is_restoring: self.cluster_view.restart.is_handover_running,
             is_member_wait_over: self.is_member_wait_over(now),
             all_workers_running: self.all_workers_running,
             stall_count: self.stall_count,
@@ -103,6 +108,7 @@ impl ReplicationCoordinator {
                 .and_then(|m| m.resynced_sessions_by_shard.values().copied().reduce(|a, b| a + b)),
             advertised_state: self.failure_detector.advertised_state(node),
             last_heartbeat_age_ms: detector_state.and_then(|(_, _, age)| age),
+            uptime_report: member.and_then(|m| m.uptime_report),
         }
     }
 }

@@ -48,7 +48,7 @@ impl SyncWaitReason {
 impl ReplicationCoordinator {
     /// Returns how long to wait for unreachable members: ten detection times, but at least 3 s.
     pub fn missing_member_timeout_ms(&self) -> u64 {
-        (10 * u64::from(self.failure_detector.timers().detection_ms)).max(3_000)
+        (10 * u64::from(self.failure_detector.timers().detection_ms)).max(super::restart::MEMBER_WAIT_MIN_MS)
     }
 
     /// Returns true if this node is not, or no longer, waiting for unreachable members to appear.
@@ -176,9 +176,10 @@ impl ReplicationCoordinator {
             (SyncWaitReason::Stalled, false) => {
                 self.member_state_by_peer.is_empty() || waited_ms >= 3 * self.failure_detection_ms()
             }
-            (_, false) => self.is_member_wait_over(now),
+            (_, false) => self.is_member_wait_over(now) || self.is_handover_delaying_all_nodes(now),
         };
-        if ready && !self.is_restore_pending {
+        let awaits_handover = reason == SyncWaitReason::Startup && self.must_await_handover(waited_ms);
+        if ready && !self.is_restore_pending && !awaits_handover {
             (self.sync_state, self.has_lost_resync_sender) = (SessionSyncState::InSync, false);
             self.queue_command(CoordinatorCommand::LogEvent(CoordinatorEvent::InSync));
             self.queue_command(CoordinatorCommand::ResumeAgeing);
@@ -192,7 +193,7 @@ impl ReplicationCoordinator {
         self.alive_peers.iter().filter(|peer| self.is_yet_to_resync(peer)).map(|peer| peer.id.node).collect()
     }
 
-    fn is_yet_to_resync(&self, peer: &LivePeer) -> bool {
+    pub(super) fn is_yet_to_resync(&self, peer: &LivePeer) -> bool {
         peer.in_sync
             && self
                 .member_state_by_peer
@@ -208,7 +209,10 @@ impl ReplicationCoordinator {
     /// next request for one.
     pub fn on_resync_progress(&mut self, shard: u16, node: u16, sessions: u64, now: Now) {
         let first_wait_ms = self.missing_member_timeout_ms();
+        let is_handover = self.is_owed_restored_sessions_by(node);
         if let Some(member) = self.member_state_mut(node) {
+            // The resyncs before a handover lacked the restored sessions.
+            member.resync_completed_by_incarnation.take_if(|_| is_handover);
             member.resynced_sessions_by_shard.insert(shard, sessions);
             member.last_resync_request.get_or_insert((now, first_wait_ms)).0 = now;
         }

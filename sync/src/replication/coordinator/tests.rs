@@ -34,6 +34,7 @@ fn heartbeat(from: NodeIncarnation, in_sync: bool, seen: &[NodeIncarnation]) -> 
         last_heartbeat_age_ms: 0,
         in_sync: true,
         mutually_reachable: true,
+        is_owed_restored_sessions: false,
     };
     let seen_peers = seen.iter().map(seen_peer).collect();
     Heartbeat { in_sync, workers_ok: true, session_capacity: 9, seen_peers, ..Heartbeat::new(from) }

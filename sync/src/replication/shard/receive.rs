@@ -57,6 +57,7 @@ impl ShardReplicator {
                 self.cluster_format = format;
                 state.set_peers_support_zone_changes(format >= Format::FIRST_WITH_ZONE_CHANGES);
                 state.set_peers_support_supplements(format >= Format::FIRST_WITH_SESSION_SUPPLEMENTS);
+                state.set_peers_support_restore_handover(format >= Format::FIRST_WITH_RESTORE_HANDOVER);
                 state.set_peers_support_format_1(format > Format::FIRST);
                 state.set_has_echo_only_peer(format < MIN_FORMAT_DISTINGUISHING_ICMP_QUERIES);
             }

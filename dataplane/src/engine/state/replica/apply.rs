@@ -166,8 +166,9 @@ impl ReplicaApplier<'_> {
             self.replication.set_claim_refused(slot, false);
         }
         let has_new_path: bool = self.path_follower().merge_path(slot, record, has_newer_packet);
-        if has_newer_packet && self.replication.peer_lost_at.is_some() {
-            // The session may have been an orphan, which counts towards no limit.
+        let has_woken = !record.is_dormant && self.sessions.wake(slot);
+        if has_woken || has_newer_packet && self.replication.peer_lost_at.is_some() {
+            // A dormant session or an orphan counts towards no limit.
             self.settings().update_limit_counts(slot);
         }
         // Peers may have discarded their replicas by now, and accept the session again only from its owner.
@@ -298,6 +299,9 @@ impl ReplicaApplier<'_> {
             return ApplyOutcome::NoCapacity;
         };
         let last_seen_ms: u32 = self.init_slot_from_record(slot, record, received.is_key_forward);
+        if record.is_dormant {
+            self.sessions.mark_dormant(slot);
+        }
         self.replication.init_replica_meta(self.cluster_view.as_deref(), slot, received, last_seen_ms);
         self.replication.record_peer_report(self.sessions, slot, received, self.clock);
         let limit: Option<LimitIndex> = self.settings().apply_policy_to_replica(slot);
@@ -319,8 +323,8 @@ impl ReplicaApplier<'_> {
             );
         }
         // The owner replicates everything that it learns. Any other node does so only if it has inferred TCP
-        // flags that the record did not contain.
-        if merged.has_inferred_tcp_flags || self.ownership().is_local_owner(slot) {
+        // flags that the record did not contain. The node that has restored a session sends it to all peers itself.
+        if merged.has_inferred_tcp_flags || !record.is_dormant && self.ownership().is_local_owner(slot) {
             self.replication.log_session(self.sessions, &mut self.counters.replication, slot, self.clock);
         }
         self.apply_deferred_for_session(slot);

@@ -103,7 +103,7 @@ impl ReplicaApplier<'_> {
             ],
             ..*deletion
         };
-        let was_sent = self.replication.was_ever_in_change_log(slot);
+        let was_sent = self.replication.may_have_sent(self.sessions, slot);
         let proves_finished = |bits| is_permanently_replaceable(deletion.tuple.protocol, bits);
         if was_sent
             || !proves_finished(local_flags)

@@ -7,6 +7,7 @@ use crate::engine::{ShardState, shard_for_flow_hash};
 use crate::full_cone::TransportEndpoint;
 use crate::route::TUNNEL_PORT;
 use crate::session::State;
+use crate::session::owner::NodeIncarnation;
 use crate::session::record::local_flag;
 use crate::session::replica::SessionRecord;
 use crate::table::SlotId;
@@ -16,6 +17,23 @@ use tidegate_rules::Action;
 const ADDRESS_WAIT_MS: u64 = 60_000;
 
 impl ShardState {
+    /// Sets whether restored sessions travel in a resync, instead of through the change log.
+    pub fn set_peers_support_restore_handover(&mut self, is_supported: bool) {
+        self.replication.peers_support_restore_handover = is_supported;
+    }
+
+    /// Returns true if this node's resyncs include the saved session, whichever node owns it. With several peers, that
+    /// also holds if one of them had it first, because interrupted transfers have left each with a different part.
+    pub(super) fn is_being_handed_over(&self, slot: SlotId) -> bool {
+        let Some(view) = self.cluster_view.as_ref().filter(|it| it.restart.owes_restored_sessions) else {
+            return false;
+        };
+        let id = self.sessions.cold_lines(slot).id();
+        self.replication.is_dormant_from_own_file(&self.sessions, slot)
+            || view.alive_nodes().len() > 2
+                && !view.is_alive(NodeIncarnation { node: id.origin_node, incarnation: id.incarnation })
+    }
+
     /// Returns true if a session from before the start may need an interface address that DHCP has yet to assign.
     pub(in crate::engine) fn awaits_interface_address(&self, slot: SlotId) -> bool {
         let zones = self.sessions.hot(slot).ingress_zones.map(Some);
@@ -61,7 +79,7 @@ impl ShardState {
     }
 
     /// Inserts an exported session, unless the table is full, or the session is denied or expired under the active
-    /// policy, has been deleted, or conflicts with another. Returns true if it was inserted and logged for any peers.
+    /// policy, has been deleted, or conflicts with another. Returns true if it was inserted.
     /// Its next packet checks the NAT mapping, which needs the routes.
     pub fn restore_session(&mut self, record: &SessionRecord, now: Now) -> bool {
         self.clock = now;
@@ -76,6 +94,7 @@ impl ShardState {
         }
         let Ok(slot) = self.sessions.insert(&key, hash) else { return false };
         let last_seen_ms: u32 = self.replica_applier().init_slot_from_record(slot, record, is_key_forward);
+        self.sessions.mark_dormant(slot);
         self.replica_applier().merge_directions_and_replicate(slot, &record.direction_states, [true; 2]);
         let cold = self.sessions.cold_mut(slot);
         cold.set_local_flag(local_flag::RESTORED, !self.replication.is_enabled());
@@ -95,7 +114,7 @@ impl ShardState {
             return false;
         };
         self.record_policy_decision(slot, &decision);
-        self.replication.log_session(&self.sessions, &mut self.counters.replication, slot, now);
+        self.replication.add_restored_session(&self.sessions, &mut self.counters.replication, slot, now);
         true
     }
 

@@ -43,6 +43,7 @@ impl ShardState {
         for slot in (cursor..end).map(SlotId) {
             if self.replication.is_replicable(&self.sessions, slot)
                 && (self.ownership().is_local_owner(slot)
+                    || self.is_being_handed_over(slot)
                     || self.replication.was_in_change_log_since(slot, since_seq))
             {
                 visit(slot);
@@ -162,6 +163,7 @@ impl ShardState {
         match self.replication.resync_action(&self.sessions, slot, peer, first_generation, resync_generation)
         {
             ResyncAction::Keep => {}
+            ResyncAction::SendToOwner if self.is_being_handed_over(slot) => {}
             ResyncAction::Remove => {
                 self.counters.replication.swept += 1;
                 self.ending().remove_local(slot);

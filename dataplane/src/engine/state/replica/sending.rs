@@ -45,6 +45,7 @@ impl ReplicaReader<'_> {
             forwarded_packets: cold.packets_by_direction,
             forwarded_bytes: cold.bytes_by_direction,
             path: self.sessions.uplink_entry(slot).path(),
+            is_dormant: self.sessions.is_dormant(slot),
         })
     }
 }

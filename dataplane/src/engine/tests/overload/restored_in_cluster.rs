@@ -97,3 +97,24 @@ fn only_owner_restores_unreplicated_session() {
         assert_eq!(restore(c.node(1), &record), is_restored);
     }
 }
+
+// Fails if a connection that its host has given up uses the limit on either node, if one that resumes is refused, or if
+// it stays uncounted.
+#[test]
+fn restored_session_counts_from_its_next_packet() {
+    let flow = |number| http_flow(VISITOR, WEB_SERVER, number);
+    for policy in
+        [policy_limiting_outside("sessions_per_source = 3"), policy_with("[limits]\nsessions_per_source = 3")]
+    {
+        for (resuming_node, opening_node) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            let mut c = overload_pair(&policy);
+            (100..103).for_each(|number| assert!(restore(c.node(1), &saved(&policy, &flow(number)))));
+            c.replicate();
+            assert_eq!(c.node(resuming_node).send(&flow(100), ACK, 1001, 5001).0, Verdict::Transmit(IN));
+            c.replicate();
+            assert_eq!(c.node(opening_node).open_burst(flow), (2, DropReason::SourceLimit));
+            c.replicate();
+            assert_eq!(c.node(resuming_node).send(&flow(101), ACK, 1001, 5001).0, Verdict::Transmit(IN));
+        }
+    }
+}

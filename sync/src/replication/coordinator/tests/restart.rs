@@ -4,7 +4,7 @@ use super::*;
 
 fn restoring_coordinator(members: &[u16]) -> ReplicationCoordinator {
     let mut coordinator = ReplicationCoordinator::new(LOCAL, CONFIG, Now(0));
-    coordinator.set_restore_pending(true);
+    coordinator.set_restore_state(RestoreState::Pending, Now(0));
     coordinator.set_members(members, Now(0));
     coordinator
 }
@@ -23,7 +23,11 @@ fn only_confirmed_successor_prevents_saving() {
     ] {
         let mut departure = synced_coordinator().departure(Now(1_000));
         departure.on_heartbeat(&answer);
-        assert_eq!([1_010, 1_100].map(|ms| departure.is_last_node(Now(ms))), expected, "{answer:?}");
+        assert_eq!(
+            [1_010, 1_100].map(|ms| departure.outcome(Now(ms)).map(|it| it.must_save)),
+            expected,
+            "{answer:?}"
+        );
     }
 }
 
@@ -33,18 +37,16 @@ fn peer_behind_witness_counts_as_running() {
         let (mut coordinator, now) = (restoring_coordinator(&[1, 2]), Now(MEMBER_TIMEOUT_MS));
         coordinator.set_witnesses(&[3], Now(0));
         run_with_heartbeats(&mut coordinator, 0, now.0, &[heartbeat(PEER_C, false, seen)]);
-        assert_eq!(coordinator.departure(now).is_last_node(now), Some(is_alone));
-        let mut uptimes = PeerUptimes::default();
-        uptimes.record(3, 86_400_000, Now(0));
+        assert_eq!(coordinator.departure(now).outcome(now).map(|it| it.must_save), Some(is_alone));
+        coordinator.on_peer_uptime(PEER_C, 86_400_000, Now(0));
         let expected = if is_alone { RestoreDecision::Restore } else { RestoreDecision::Discard { node: 2 } };
-        assert_eq!(uptimes.restore_decision(&coordinator.status(now), 5_000), Some(expected));
+        assert_eq!(coordinator.status(now).restore_decision(5_000, None), Some(expected));
     }
 }
 
 #[test]
 fn restore_awaits_members_and_precedes_sync() {
-    let decide =
-        |it: &ReplicationCoordinator, ms| PeerUptimes::default().restore_decision(&it.status(Now(ms)), 0);
+    let decide = |it: &ReplicationCoordinator, ms| it.status(Now(ms)).restore_decision(0, None);
     assert_eq!(decide(&restoring_coordinator(&[]), 0), None, "the members are not known yet");
     assert_eq!(decide(&restoring_coordinator(&[1]), 0), Some(RestoreDecision::Restore));
     let mut coordinator = restoring_coordinator(&[1, 2]);
@@ -52,7 +54,7 @@ fn restore_awaits_members_and_precedes_sync() {
     run_with_heartbeats(&mut coordinator, 0, 4_000, &[]);
     assert_eq!(decide(&coordinator, 4_000), Some(RestoreDecision::Restore));
     assert!(!coordinator.is_in_sync());
-    coordinator.set_restore_pending(false);
+    coordinator.set_restore_state(RestoreState::Done, Now(4_000));
     coordinator.tick(Now(4_000));
     assert!(coordinator.is_in_sync());
 }
@@ -60,18 +62,75 @@ fn restore_awaits_members_and_precedes_sync() {
 #[test]
 fn only_newly_started_peer_permits_restore() {
     let (restore, discard) = (Some(RestoreDecision::Restore), Some(RestoreDecision::Discard { node: 2 }));
-    for (downtime_ms, uptime_ms, before_resync, after_resync) in [
-        (5_000, 5_100, None, restore),
-        (5_000, 5_101, discard, discard),
-        (600_000, 120_000, None, restore),
-        (600_000, 120_001, discard, discard),
+    let [synced, syncing] = [true, false]
+        .map(|had_all_sessions| [PeerAtSave { node: 2, incarnation: PEER_B.incarnation, had_all_sessions }]);
+    for (downtime_ms, uptime_ms, peers, before_resync, after_resync) in [
+        (5_000, 5_100, None, None, restore),
+        (5_000, 5_101, None, discard, discard),
+        (600_000, 120_000, None, None, restore),
+        (600_000, 120_001, None, discard, discard),
+        (5_000, 5_101, Some(&synced[..]), discard, discard),
+        (5_000, 120_000, Some(&syncing), None, restore),
+        (5_000, 120_001, Some(&syncing), discard, discard),
+        (5_000, 8_100, Some(&[]), None, restore),
+        (5_000, 8_101, Some(&[]), discard, discard),
     ] {
-        let (mut coordinator, mut uptimes) = (restoring_coordinator(&[1, 2]), PeerUptimes::default());
+        let mut coordinator = restoring_coordinator(&[1, 2]);
         coordinator.on_link_up(PEER_B, 1, Now(100));
-        uptimes.record(2, uptime_ms, Now(100));
+        coordinator.on_peer_uptime(PEER_B, uptime_ms, Now(100));
         run_with_heartbeats(&mut coordinator, 100, 200, &[heartbeat(PEER_B, true, &[LOCAL])]);
-        assert_eq!(uptimes.restore_decision(&coordinator.status(Now(200)), downtime_ms), before_resync);
+        assert_eq!(coordinator.status(Now(200)).restore_decision(downtime_ms, peers), before_resync);
         apply_resync(&mut coordinator, 2, 1, 1, 200);
-        assert_eq!(uptimes.restore_decision(&coordinator.status(Now(200)), downtime_ms), after_resync);
+        assert_eq!(coordinator.status(Now(200)).restore_decision(downtime_ms, peers), after_resync);
+    }
+}
+
+fn empty_coordinator(members: &[u16]) -> ReplicationCoordinator {
+    let mut coordinator = ReplicationCoordinator::new(LOCAL, CONFIG, Now(0));
+    coordinator.await_saved_sessions();
+    coordinator.set_members(members, Now(0));
+    coordinator
+}
+
+#[test]
+fn lone_node_serves_but_awaits_saved_sessions_for_two_minutes() {
+    let mut coordinator = empty_coordinator(&[1, 2]);
+    for (from, to, awaits) in [(0, 3_100, true), (3_100, 119_900, true), (119_900, 120_100, false)] {
+        run_with_heartbeats(&mut coordinator, from, to, &[]);
+        assert!(coordinator.is_in_sync());
+        assert_eq!(coordinator.cluster_view().restart.awaits_saved_sessions, awaits);
+    }
+}
+
+// Fails if an ordinary restart suppresses resets, even with a third node down for maintenance.
+#[test]
+fn running_peer_ends_wait_for_saved_sessions() {
+    for (members, uptime_ms, awaits) in
+        [(&[1, 2][..], 9_000, false), (&[1, 2, 3], 9_000, true), (&[1, 2, 3], 900_000, false)]
+    {
+        let mut coordinator = empty_coordinator(members);
+        coordinator.on_link_up(PEER_B, 1, Now(0));
+        coordinator.on_peer_uptime(PEER_B, uptime_ms, Now(0));
+        run_with_heartbeats(&mut coordinator, 0, 200, &[heartbeat(PEER_B, true, &[LOCAL])]);
+        assert!(
+            coordinator.cluster_view().restart.awaits_saved_sessions,
+            "the peer may stop before its resync ends"
+        );
+        apply_resync(&mut coordinator, 2, 1, 1, 200);
+        assert_eq!(coordinator.cluster_view().restart.awaits_saved_sessions, awaits);
+    }
+}
+
+#[test]
+fn stuck_or_dead_restorer_does_not_keep_site_down() {
+    let mut restoring = heartbeat(PEER_B, false, &[LOCAL]);
+    restoring.seen_peers[0].is_owed_restored_sessions = true;
+    let restoring = [restoring];
+    for (later_heartbeats, ready_at) in [(&restoring[..], 6_100), (&[], 4_200)] {
+        let mut coordinator = empty_coordinator(&[1, 2]);
+        run_with_heartbeats(&mut coordinator, 0, 4_000, &restoring);
+        assert!(!coordinator.is_in_sync());
+        run_with_heartbeats(&mut coordinator, 4_000, ready_at, later_heartbeats);
+        assert!(coordinator.is_in_sync());
     }
 }

@@ -64,6 +64,7 @@ impl BatchForger {
             forwarded_packets: [1, 0],
             forwarded_bytes: [32, 0],
             path: SessionPath::UNKNOWN,
+            is_dormant: false,
         }
     }
 
