@@ -66,9 +66,7 @@ pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, Fai
     let mut world = SessionWorld::new(seed, log_events);
     let violation = catch_panic(|| match seed % SEEDS_PER_CATCH_UP {
         0 => world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
-        _ if seed.is_multiple_of(SEEDS_PER_RESTART) || seed >= 1 << 20 => {
-            world.simulate_restart(restart::Safeguards::ALL)
-        }
+        _ if seed.is_multiple_of(SEEDS_PER_RESTART) => world.simulate_restart(restart::Safeguards::ALL),
         _ => world.simulate(),
     })
     .err();

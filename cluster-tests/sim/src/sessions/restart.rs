@@ -237,6 +237,12 @@ mod tests {
         SessionWorld::new(seed, false).simulate_restart(safeguards).err().map(|it| it.message)
     }
 
+    /// In this run, records wait for many seconds. Fails if the receiver takes their sessions for too young.
+    #[test]
+    fn slow_link_loses_no_restored_session() {
+        assert_eq!(violation(2_000_417, Safeguards::ALL), None);
+    }
+
     #[test]
     fn hosts_need_every_safeguard() {
         let without_handover = Safeguards { format: Format(10), ..Safeguards::ALL };

@@ -211,21 +211,24 @@ impl RecordValidator {
 
     /// Checks a session's age against the uptime of the node that created it, if that is the sender or this
     /// node. A session from the current incarnation cannot be older than the uptime, and a session from an
-    /// earlier incarnation cannot be younger.
+    /// earlier incarnation cannot be younger than the uptime when the link came up. The record may have waited for many
+    /// seconds on a slow link.
     fn check_age_against_uptime(&self, id: SessionId, created_age_ms: u64) -> Result<(), RejectReason> {
         let creator = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
-        let uptime_ms = if id.origin_node == self.sender.node {
-            self.sender_uptime_ms.saturating_add(self.now.ms_since(self.link_up_at))
+        let uptime_at_link_up_ms = if id.origin_node == self.sender.node {
+            self.sender_uptime_ms
         } else if id.origin_node == self.local_incarnation.node {
-            self.now.0
+            self.link_up_at.0
         } else {
             return Ok(());
         };
         let is_current_incarnation = creator == self.sender || creator == self.local_incarnation;
         let is_plausible = if is_current_incarnation {
-            created_age_ms <= uptime_ms.saturating_add(RECORD_AGE_TOLERANCE_MS)
+            created_age_ms
+                <= uptime_at_link_up_ms
+                    .saturating_add(self.now.ms_since(self.link_up_at) + RECORD_AGE_TOLERANCE_MS)
         } else {
-            created_age_ms.saturating_add(RECORD_AGE_TOLERANCE_MS) >= uptime_ms
+            created_age_ms.saturating_add(RECORD_AGE_TOLERANCE_MS) >= uptime_at_link_up_ms
         };
         if is_plausible { Ok(()) } else { Err(RejectReason::InvalidSessionId) }
     }
