@@ -5,7 +5,7 @@ use std::time::Duration;
 use tidegate_lab::lab::Routing;
 use tidegate_lab::sys::{StopFlag, run};
 use tidegate_lab::traffic::connect;
-use tidegate_sync::raft::{RaftConfig, RaftMember, bootstrap_store};
+use tidegate_sync::raft::{RaftConfig, RaftLogStore, RaftMember, initial_snapshot};
 use tidegate_sync_net::store::RaftStore;
 
 use crate::common::cluster::{
@@ -14,7 +14,7 @@ use crate::common::cluster::{
 use crate::common::ha_pair::{active_node, make_active};
 use crate::common::lists::{DENIED_TIMEOUT, list_blocks};
 use crate::common::replication::{start_synced_cluster, wait_in_sync};
-use crate::common::{TestLab, WAIT_TIMEOUT, wait_until};
+use crate::common::{TestLab, WAIT_TIMEOUT, sleep, wait_until};
 
 /// The voter loses a block of the client's IPv4 address, and commits `blocks_while_alone` others before it meets its peer.
 fn check_revert(name: &str, blocks_while_alone: usize) {
@@ -46,6 +46,8 @@ fn check_revert(name: &str, blocks_while_alone: usize) {
         for host in 1..=blocks_while_alone {
             voter.json(&["block", &format!("198.51.100.{host}")]).unwrap();
         }
+        let policy = voter.run_checked(&["policy", "export"]).unwrap() + "\n# revision 2\n";
+        apply_policy(voter, &policy, &[]).unwrap();
         assert!(applied_index(voter) > learners_index);
         learner.start(&stop).unwrap();
     }
@@ -54,13 +56,27 @@ fn check_revert(name: &str, blocks_while_alone: usize) {
     });
     wait_in_sync(&lab);
     wait_until("the learner is active", || lab.members().all(|it| active_node(it) == Some(2)));
+    wait_until("the learner names the fault", || has_condition(learner, "peer_lost_changes"));
+    if blocks_while_alone > 0 {
+        // A node that takes its policy for outdated gives up its groups after 10 s.
+        sleep(Duration::from_secs(12));
+        assert_eq!(active_node(learner), Some(2));
+    }
     assert!(is_client_blocked());
     assert!(apply_policy(voter, &numbered_policy(1), &[]).is_err());
     voter.json(&["block", "192.0.2.1"]).unwrap();
-    assert_eq!(list_blocks(voter).len(), blocks_while_alone + 1);
-    wait_until("the learner has all blocks", || list_blocks(learner).len() == blocks_while_alone + 2);
+    wait_until("both have all blocks", || {
+        lab.members().all(|it| list_blocks(it).len() == blocks_while_alone + 2)
+    });
 
+    // The voter restarts alone. It forwards with all blocks, and commits nothing.
+    lab.members().for_each(|member| assert_eq!(member.terminate().unwrap(), Some(0)));
+    voter.spawn().unwrap();
+    wait_until("the voter is active", || active_node(voter) == Some(1));
+    assert!(is_client_blocked() && apply_policy(voter, &numbered_policy(1), &[]).is_err());
     let streams = lab.open_streams(lab.server_v6(7001), 5, Duration::from_millis(100));
+    learner.start(&stop).unwrap();
+    wait_in_sync(&lab);
     recover_without_voter(&lab);
     make_active(&lab, 1);
     streams.wait_for_progress(WAIT_TIMEOUT).unwrap();
@@ -69,11 +85,9 @@ fn check_revert(name: &str, blocks_while_alone: usize) {
 }
 
 fn recover_without_voter(lab: &TestLab) {
+    lab.member(1).terminate().unwrap();
     wait_until("the learner has no quorum", || cluster_view(lab.member(2)).unwrap()["quorum"] == false);
     lab.member(2).json(&["--yes", "cluster", "recover", "--force"]).unwrap();
-    if !lab.member(1).has_exited() {
-        lab.member(1).terminate().unwrap();
-    }
     rejoin_as_new_member(lab, lab.member(1), 3);
     wait_until("status is ok", || lab.members().all(|it| it.tidegate(&["status"]).unwrap().success));
 }
@@ -103,11 +117,12 @@ fn different_state_degrades_both_members() {
     raft.drive().unwrap();
     let (mut state, term) = ((**raft.applied_cluster_state().unwrap()).clone(), raft.status().term);
     state.address_lists.blocked_prefixes = Default::default();
+    // The snapshot gets the next index.
+    state.applied_index -= 1;
     let mut store = raft.into_store();
-    bootstrap_store(&mut store, &state, term).unwrap();
+    store.compact(&initial_snapshot(&state, term)).unwrap();
     store.close().unwrap();
     learner.start(&StopFlag::default()).unwrap();
     wait_until("both report the difference", || lab.members().all(|it| has_condition(it, "state_differs")));
-    lab.member(1).terminate().unwrap();
     recover_without_voter(&lab);
 }

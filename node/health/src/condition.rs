@@ -110,6 +110,10 @@ pub enum Condition {
     WitnessWithoutCluster,
     /// The member was removed or fenced, or its store has failed.
     OutOfRaft(String),
+    /// Another node has [lost committed changes](../operating/cluster.md#a-member-was-reverted).
+    PeerLostChanges {
+        peer: String,
+    },
     /// Two members disagree on what the cluster has committed, because one [was reverted](../operating/cluster.md#a-member-was-reverted).
     StateDiffers {
         peer: String,
@@ -490,6 +494,13 @@ impl Condition {
             Self::OutOfRaft(text) => {
                 reported("out_of_raft", Warning, Stale, text, "run `tidegate cluster status`")
             }
+            Self::PeerLostChanges { peer } => own(
+                "peer_lost_changes",
+                Warning,
+                Nothing,
+                &format!("{peer} has lost committed changes, and has left Raft"),
+                "`tidegate status` on that node shows the recovery",
+            ),
             Self::StateDiffers { peer } => reported(
                 "state_differs",
                 Critical,

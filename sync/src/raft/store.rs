@@ -67,8 +67,7 @@ pub enum StoreError {
     Corrupt(String),
     /// The store is consistent, but a peer has shown that it has lost committed changes.
     #[error(
-        "it has lost committed changes that node {shown_by} has, probably because its disk was reverted to a \
-         snapshot or an older copy"
+        "it has lost committed changes, probably because its disk was reverted to a snapshot or an older copy"
     )]
     Reverted { shown_by: NodeId },
 }

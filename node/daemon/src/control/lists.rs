@@ -150,7 +150,7 @@ pub(super) async fn edit_address_list(
 }
 
 pub(super) async fn version_for_member(node: Arc<Node>) -> ApiResult<ListVersion> {
-    if node.core.membership.cluster().is_some_and(|it| it.has_lost_changes()) {
+    if node.core.membership.has_lost_changes() {
         // This member has reused log indices, so higher ones do not show that a peer is behind.
         return Ok(ListVersion::default());
     }

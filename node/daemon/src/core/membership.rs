@@ -38,6 +38,10 @@ pub(crate) struct ClusterMembership {
 }
 
 impl ClusterMembership {
+    pub(crate) fn has_lost_changes(&self) -> bool {
+        self.cluster().is_some_and(|it| it.has_lost_changes())
+    }
+
     /// Returns the cluster handle, or `None` on a standalone node.
     pub(crate) fn cluster(&self) -> Option<LocalClusterMember> {
         self.cluster.borrow().clone()

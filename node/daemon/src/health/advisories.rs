@@ -9,6 +9,7 @@ use tidegate_api as api;
 use tidegate_config::Config;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_health::condition::Condition;
+use tidegate_health::issue::ReadinessIssue;
 use tidegate_rules::RedundancyGroup;
 use tidegate_util::{lock, pending_writes};
 use tidegate_workers::metrics::MetricsSnapshot;
@@ -42,9 +43,19 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
         let directory = node.core.config.cluster.state_directory.display().to_string();
         conditions.push(Condition::DiskStalled { directory });
     }
+    for (id, report) in &node.redundancy.readiness_comparison().readiness_by_node {
+        if report.issues.contains(&ReadinessIssue::ChangesLost) {
+            conditions
+                .extend(node.core.node_names().remove(id).map(|peer| Condition::PeerLostChanges { peer }));
+        }
+    }
     if let Some(cluster) = node.core.membership.cluster() {
         conditions.extend(
-            cluster.members_with_different_state().into_iter().map(|peer| Condition::StateDiffers { peer }),
+            cluster
+                .members_with_different_state()
+                .into_iter()
+                .filter(|_| !cluster.has_lost_changes())
+                .map(|peer| Condition::StateDiffers { peer }),
         );
         conditions.extend(
             cluster

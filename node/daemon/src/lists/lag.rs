@@ -17,8 +17,8 @@ use tidegate_sync_net::blocking::run_blocking;
 const VERSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a change has to reach this node before it counts as missed.
 const CHANGE_DELIVERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for copying the lists from a witness.
-const LIST_COPY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for copying the lists from another member.
+pub(super) const LIST_COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Measures how long a node has been waiting for one change. A node that keeps up with a stream of changes is often
 /// behind, but never waits long for the same change.

@@ -12,7 +12,7 @@
 //! | `server_ranking` | Moves DNS servers that time out to the end |
 //! | `retired` | Discards addresses that have aged out of DNS, once no session uses them |
 //! | `lag` | Detects that this node has missed an operator's change |
-//! | `reverted` | Hands over the blocks of a node that has lost committed changes |
+//! | `reverted` | Exchanges the blocks of a node that has lost committed changes |
 
 mod dns;
 mod edits;
@@ -62,7 +62,7 @@ pub(crate) async fn run_list_tasks(
     tokio::join!(
         track_committed_lists(&core),
         propose_pending_changes(&core, &replication),
-        reverted::hand_over_blocks(&core, &replication),
+        reverted::exchange_blocks(&core, &replication),
         queue.commit_queued_changes(&core),
         lag::monitor_missed_changes(&core, &replication),
         retired::forget_unused_periodically(&core, &replication, &editor),

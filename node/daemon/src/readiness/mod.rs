@@ -239,12 +239,14 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
     let groups: BTreeMap<GroupId, GroupHealth> = node.redundancy.group_health();
     NodeReadiness {
         ports: local_ports(node),
+        // A reverted node reuses revision numbers, so a higher one must not make its peers count as outdated.
         policy_revision: node
             .core
             .membership
             .policy_enforcement()
             .enforced_revision
-            .map(|(revision, _)| revision),
+            .map(|(revision, _)| revision)
+            .filter(|_| !node.core.membership.has_lost_changes()),
         issues: current_node_wide_issues(node),
         issues_by_group: groups.iter().map(|(id, it)| (id.0, it.issues.clone())).collect(),
         unanswered_services: node.redundancy.readiness_comparison().unanswered_services.clone(),

@@ -319,6 +319,7 @@ impl RaftThread {
 /// Reports a store failure. No message that depended on the failed write has been sent.
 fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
     let fix: &str = match error {
+        StoreError::Reverted { shown_by } => return report_lost_changes(shared, error, *shown_by),
         StoreError::Full(_) => "free up disk space; the node then recovers by itself",
         _ => crate::store::suggested_fix(error),
     };
@@ -326,7 +327,19 @@ fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
         "{error}. This node keeps forwarding with the last agreed policy, but cannot vote or accept \
          changes. To fix this, {fix}"
     );
-    shared.mark_store_failed(message, matches!(error, StoreError::Reverted { .. }));
+    shared.mark_store_failed(message, false);
+}
+
+fn report_lost_changes(shared: &SharedMemberState, error: &StoreError, shown_by: NodeId) {
+    let state = shared.cluster_state();
+    let peer = state.members.get(&shown_by).map_or("another node", |it| &it.name);
+    let message =
+        format!("{error}. {peer} has those changes. To recover, {}", crate::store::suggested_fix(error));
+    shared.mark_store_failed(message.clone(), true);
+    // Any other member needs a peer to commit, and a new leader may repair it.
+    if state.voters() == [shared.id].into() {
+        crate::member::exclusion_marker::write_lost_changes_marker(&shared.identity_directory, &message);
+    }
 }
 
 /// Discards all input until the store can be reopened. Returns `None` if the member stops, or if the store has

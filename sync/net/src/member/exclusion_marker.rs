@@ -1,5 +1,5 @@
-//! Persists this node's removal or fencing, so that the node stays out of the cluster after a restart even if
-//! it cannot reach a peer.
+//! Persists this node's removal, fencing or loss of changes, so that the node stays out of Raft after a restart even
+//! if it cannot reach a peer.
 
 use super::error::MembershipState;
 use crate::files;
@@ -25,6 +25,18 @@ enum ExclusionMarker {
 
 fn marker_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("out.json")
+}
+
+/// The file holds the message for `status`. It is separate, because older releases take any `out.json` for a removal.
+fn lost_changes_path(directory: &IdentityDirectory) -> PathBuf {
+    directory.path().join("changes-lost")
+}
+
+/// Keeps a reverted sole voter from electing itself again. A write error is only logged.
+pub(crate) fn write_lost_changes_marker(directory: &IdentityDirectory, message: &str) {
+    if let Err(error) = files::write_atomic(&lost_changes_path(directory), message.as_bytes(), 0o600) {
+        tracing::warn!("after a restart, this node will commit changes again until it meets a peer: {error}");
+    }
 }
 
 /// Saves the membership state if it is `Removed` or `Fenced`. A write error is only logged.
@@ -73,14 +85,20 @@ pub(crate) fn load_membership_state(
         // The file is unreadable, but it exists only if this node was removed or fenced.
         Err(_) => return MembershipState::Removed { reported_by: None },
     }
+    if let Ok(Some(message)) = files::read(&lost_changes_path(directory), false) {
+        return MembershipState::StoreFailed {
+            message: String::from_utf8_lossy(&message).into_owned(),
+            has_lost_changes: true,
+        };
+    }
     match state.removed_members.contains_key(&id) {
         true => MembershipState::Removed { reported_by: None },
         false => MembershipState::Member,
     }
 }
 
-/// Removes the marker file that records a removal or fencing, after a recovery has made this node a member
-/// again.
+/// Removes the markers, after a recovery has made this node a member again.
 pub(crate) fn remove(directory: &IdentityDirectory) -> Result<(), files::FileError> {
+    files::remove(&lost_changes_path(directory))?;
     files::remove(&marker_path(directory))
 }

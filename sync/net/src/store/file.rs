@@ -41,9 +41,9 @@ pub fn suggested_fix(error: &StoreError) -> &'static str {
         StoreError::Full(_) => "free up disk space, then restart the daemon",
         StoreError::Io(_) => "check the disk, then restart the daemon",
         StoreError::Reverted { .. } => {
-            "go to that node. If it has a quorum, remove this node with `tidegate cluster remove`. Otherwise run \
-             `tidegate cluster recover --force` there. Then stop this daemon, move its cluster directory aside, \
-             and join again with a new token"
+            "stop this daemon. If the other node has a quorum, remove this member with `tidegate cluster remove`. \
+             Otherwise run `tidegate cluster recover --force` there. Then move this member's cluster directory \
+             aside, and join again with a new token"
         }
         StoreError::Corrupt(_) => {
             "remove this node (run `tidegate cluster remove` on another node), move its cluster directory \
