@@ -121,7 +121,7 @@ mod tests {
             (table::build_nat_guard_chain(&policy, &inputs), build_host_chains(&file, &inputs, &[]));
         let [with_guard, without] =
             [guard.as_deref(), None].map(|it| build_script(&inputs, it, host.as_deref()));
-        assert!(with_guard.contains("socket"));
+        assert!(with_guard.contains("nat_guard"));
         let directory = crate::fake::create_temp_dir("boot");
         let rules = directory.path().join("services.nft");
         std::fs::write(&rules, with_guard).unwrap();
@@ -129,7 +129,7 @@ mod tests {
         for key in ["ExecStart=", "ExecReload="] {
             let command = unit.lines().find(|it| it.starts_with(key)).unwrap().split('\'').nth(1).unwrap();
             let nft =
-                r#"nft() { text=$(cat "$2"); case $text in *socket*) return 1;; esac; echo "$text"; }; "#;
+                r#"nft() { text=$(cat "$2"); case $text in *nat_guard*) return 1;; esac; echo "$text"; }; "#;
             let mut shell = std::process::Command::new("sh");
             shell.arg("-c").arg(nft.to_owned() + &command.replace("$$", "$")).env("RULES", &rules);
             assert_eq!(String::from_utf8(shell.output().unwrap().stdout).unwrap(), without);
