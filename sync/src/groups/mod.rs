@@ -117,6 +117,8 @@ pub struct ElectionClusterView<'a> {
     pub candidate_ranks: &'a [CandidateRank],
     /// True if this node is in sync.
     pub in_sync: bool,
+    /// True while restored sessions are travelling between the nodes.
+    pub is_restoring: bool,
     /// Time at which this process last detected that it had resumed from a pause.
     pub resumed_from_stall_at: Option<Now>,
     /// Time without heartbeats after which a peer is declared dead, in ms.

@@ -423,7 +423,8 @@ impl GroupStateMachine {
             // Wait longer in a cluster that has just started. The first node to get in sync may not be the
             // best candidate, and a node that has just started may not have received an existing claim yet.
             true if self.winning_claim.sequence_number == 0 && better_candidates().any(|c| !c.in_sync) => {
-                2 * member_timeout_ms
+                // Restored sessions must not keep the gateway down for longer than a start without them.
+                if view.is_restoring { member_timeout_ms } else { 2 * member_timeout_ms }
             }
             true if self.winning_claim.sequence_number == 0
                 && view.members.iter().any(|m| !has_advertised(*m)) =>

@@ -243,6 +243,7 @@ impl GroupWorld {
             candidates_worse_than_local: &node.worse_candidates,
             candidate_ranks: &node.ranks,
             in_sync: node.in_sync,
+            is_restoring: false,
             resumed_from_stall_at: node.resumed_at,
             failure_detection_ms: node.detection_ms(),
             missing_member_timeout_ms: MEMBER_TIMEOUT_MS,

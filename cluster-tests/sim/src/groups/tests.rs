@@ -470,6 +470,7 @@ fn standalone_node_does_not_claim_used_addresses() {
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
             in_sync: true,
+            is_restoring: false,
             resumed_from_stall_at: None,
             failure_detection_ms: 100,
             missing_member_timeout_ms: 100,

@@ -72,6 +72,7 @@ impl StandaloneElection {
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
             in_sync: true,
+            is_restoring: false,
             resumed_from_stall_at: None,
             failure_detection_ms: STANDALONE_ELECTION_TIMEOUT_MS,
             missing_member_timeout_ms: STANDALONE_ELECTION_TIMEOUT_MS,

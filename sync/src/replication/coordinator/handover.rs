@@ -7,10 +7,6 @@ use super::{MemberReplicationState, ReplicationCoordinator};
 use crate::format::Format;
 use tidegate_dataplane::time::Now;
 
-/// If a handover takes longer, its sender begins to forward alone. After a quicker one, the nodes become ready together,
-/// so that their priorities decide which is active.
-const QUICK_HANDOVER_MS: u64 = 500;
-
 /// The state of the sessions that this node saved before it started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RestoreState {
@@ -45,7 +41,6 @@ impl ReplicationCoordinator {
     pub fn set_restore_state(&mut self, state: RestoreState, now: Now) {
         let was_pending = std::mem::replace(&mut self.is_restore_pending, state == RestoreState::Pending);
         if was_pending && state == RestoreState::NeedsHandover {
-            self.restored_at = Some(now);
             self.member_state_by_peer.values_mut().for_each(|member| member.restart_handover(now));
         }
     }
@@ -94,10 +89,14 @@ impl ReplicationCoordinator {
         })
     }
 
-    /// Returns true if no member is missing, and the peers are only waiting for this node's handover.
-    pub(super) fn is_handover_delaying_all_nodes(&self, now: Now) -> bool {
-        self.restored_at.is_some_and(|at| now.ms_since(at) >= QUICK_HANDOVER_MS)
-            && self.alive_peers.len() == self.member_state_by_peer.len()
-            && self.member_state_by_peer.values().any(|it| it.is_owed_restored_sessions)
+    /// Returns true if this node has restored sessions to send, and no member can bring it others.
+    pub(super) fn may_forward_during_handover(&self) -> bool {
+        let members = &self.member_state_by_peer;
+        members.values().any(|it| it.is_owed_restored_sessions)
+            && members.iter().all(|(node, member)| {
+                self.alive_peers.iter().any(|peer| peer.id.node == *node)
+                    || member.last_synced_incarnation.is_some()
+                        && member.resync_completed_by_incarnation == member.last_synced_incarnation
+            })
     }
 }

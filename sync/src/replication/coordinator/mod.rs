@@ -143,7 +143,6 @@ pub struct ReplicationCoordinator {
     member_nodes: BTreeSet<u16>,
     is_cluster_member: bool,
     is_restore_pending: bool,
-    restored_at: Option<Now>,
     awaits_saved_sessions: bool,
     sync_state: SessionSyncState,
     /// True if a peer has failed during the current wait to become in sync, before it had sent its sessions.
@@ -188,7 +187,6 @@ impl ReplicationCoordinator {
             member_nodes: BTreeSet::new(),
             is_cluster_member: false,
             is_restore_pending: false,
-            restored_at: None,
             awaits_saved_sessions: false,
             sync_state: SessionSyncState::Waiting { since: now, reason: SyncWaitReason::Startup },
             all_workers_running: true,
@@ -434,6 +432,7 @@ impl ReplicationCoordinator {
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
             in_sync: self.is_in_sync(),
+            is_restoring: self.is_handover_running(),
             resumed_from_stall_at: self.stall_ended_at,
             failure_detection_ms: u64::from(self.failure_detector.timers().detection_ms),
             missing_member_timeout_ms: self.missing_member_timeout_ms(),

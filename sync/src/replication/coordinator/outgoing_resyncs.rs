@@ -75,7 +75,9 @@ impl ReplicationCoordinator {
             let is_requested = m
                 .resync_pending_since
                 .is_some_and(|at| view_matches(**node) || now.ms_since(at) >= RESYNC_VIEW_MATCH_TIMEOUT_MS);
-            m.incarnation_and_link_number.is_some() && interval_elapsed && is_requested
+            // The owners change when the first node gets in sync, and an earlier handover would have to be repeated.
+            let is_premature = m.is_owed_restored_sessions && self.cluster_view.in_sync_nodes().is_empty();
+            m.incarnation_and_link_number.is_some() && interval_elapsed && is_requested && !is_premature
         };
         let due: ArrayVec<u16, NODES_MAX> =
             self.member_state_by_peer.iter().filter(is_due).map(|(node, _)| *node).take(NODES_MAX).collect();

@@ -73,10 +73,10 @@ impl Departure {
 impl ReplicationCoordinator {
     /// Returns the state that must receive all heartbeats once this node has announced its shutdown.
     pub fn departure(&self, now: Now) -> Departure {
+        let lacks_sessions =
+            |node: u16| self.member_state_by_peer.get(&node).is_some_and(|it| it.is_owed_restored_sessions);
         let in_sync = || {
-            self.alive_peers
-                .iter()
-                .filter(|peer: &&LivePeer| peer.in_sync && !self.owes_restored_sessions_to(peer.id.node))
+            self.alive_peers.iter().filter(|peer: &&LivePeer| peer.in_sync && !lacks_sessions(peer.id.node))
         };
         let peers = self.member_state_by_peer.iter().filter_map(|(node, member)| {
             let incarnation = member.uptime_report?.incarnation;

@@ -176,7 +176,7 @@ impl ReplicationCoordinator {
             (SyncWaitReason::Stalled, false) => {
                 self.member_state_by_peer.is_empty() || waited_ms >= 3 * self.failure_detection_ms()
             }
-            (_, false) => self.is_member_wait_over(now) || self.is_handover_delaying_all_nodes(now),
+            (_, false) => self.is_member_wait_over(now) || self.may_forward_during_handover(),
         };
         let awaits_handover = reason == SyncWaitReason::Startup && self.must_await_handover(waited_ms);
         if ready && !self.is_restore_pending && !awaits_handover {

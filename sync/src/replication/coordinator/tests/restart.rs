@@ -134,3 +134,34 @@ fn stuck_or_dead_restorer_does_not_keep_site_down() {
         assert!(coordinator.is_in_sync());
     }
 }
+
+// Fails if the table crosses the link twice, once before and once after the sender gets in sync.
+#[test]
+fn joint_start_needs_one_handover() {
+    for members in [&[1, 2][..], &[1, 2, 3]] {
+        let (mut coordinator, starting) =
+            (restoring_coordinator(members), [heartbeat(PEER_B, false, &[LOCAL])]);
+        coordinator.on_link_up(PEER_B, 1, Now(0));
+        run_with_heartbeats(&mut coordinator, 0, 100, &starting);
+        coordinator.set_restore_state(RestoreState::NeedsHandover, Now(100));
+        run_with_heartbeats(&mut coordinator, 100, 6_000, &starting);
+        let commands = drain_commands(&mut coordinator);
+        assert_eq!(
+            commands.iter().filter(|it| matches!(it, CoordinatorCommand::StartResync { .. })).count(),
+            1
+        );
+    }
+}
+
+#[test]
+fn late_restorer_takes_over_as_soon_as_its_peer_dies() {
+    let (mut coordinator, running) = (restoring_coordinator(&[1, 2]), [heartbeat(PEER_B, true, &[LOCAL])]);
+    coordinator.on_link_up(PEER_B, 1, Now(0));
+    apply_resync(&mut coordinator, 2, 1, 1, 0);
+    run_with_heartbeats(&mut coordinator, 0, 100, &running);
+    coordinator.set_restore_state(RestoreState::NeedsHandover, Now(100));
+    run_with_heartbeats(&mut coordinator, 100, 300, &running);
+    assert!(!coordinator.is_in_sync());
+    run_with_heartbeats(&mut coordinator, 300, 450, &[]);
+    assert!(coordinator.is_in_sync());
+}
