@@ -39,6 +39,7 @@ mod host_names;
 mod icmp;
 mod icmp_errors;
 mod idle_connections;
+mod idle_displacement;
 mod idle_timeouts;
 mod import_differential;
 mod import_nft_script;

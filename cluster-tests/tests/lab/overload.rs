@@ -132,13 +132,13 @@ const FLOOD_SYNS_PER_S: u64 = 500;
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Real clients in one namespace, which owns all the addresses of a /24 network.
-struct ClientNetwork {
+pub(crate) struct ClientNetwork {
     netns: Netns,
     prefix: [u8; 3],
 }
 
 impl ClientNetwork {
-    fn new(netns: &Netns, prefix: [u8; 3]) -> ClientNetwork {
+    pub(crate) fn new(netns: &Netns, prefix: [u8; 3]) -> ClientNetwork {
         let [a, b, c] = prefix;
         netns.ip(&format!("route add local {a}.{b}.{c}.0/24 dev lo")).unwrap();
         // Send ARP requests from the interface's own address.
@@ -146,13 +146,17 @@ impl ClientNetwork {
         ClientNetwork { netns: netns.clone(), prefix }
     }
 
-    /// Connects from address number `host` of the network, and checks the server's echo.
-    fn request_echo(&self, host: u8, server: SocketAddr) -> io::Result<()> {
+    /// Connects from address number `host` of the network.
+    pub(crate) fn connect(&self, host: u8, server: SocketAddr) -> io::Result<TcpStream> {
         let [a, b, c] = self.prefix;
         let socket = self.netns.run(|| Socket::new(Domain::IPV4, Type::STREAM, None)).unwrap()?;
         socket.bind(&SocketAddr::from(([a, b, c, host], 0)).into())?;
         socket.connect_timeout(&server.into(), CLIENT_TIMEOUT)?;
-        check_echo(&mut TcpStream::from(socket), b"hello", CLIENT_TIMEOUT)
+        Ok(socket.into())
+    }
+
+    fn request_echo(&self, host: u8, server: SocketAddr) -> io::Result<()> {
+        check_echo(&mut self.connect(host, server)?, b"hello", CLIENT_TIMEOUT)
     }
 }
 

@@ -22,6 +22,8 @@ pub struct AgingSettings {
     pub dwell_s: u32,
     /// Cutoffs that override `early_ageout` for specific sessions.
     pub early_ageout_overrides: Vec<EarlyAgeout>,
+    /// During aggressive ageing, a new flow may displace an established session that has been idle this long.
+    pub displace_idle: Option<AgeoutCutoff>,
 }
 
 impl Default for AgingSettings {
@@ -32,6 +34,7 @@ impl Default for AgingSettings {
             early_ageout_s: 20,
             dwell_s: 2,
             early_ageout_overrides: Vec::new(),
+            displace_idle: None,
         }
     }
 }

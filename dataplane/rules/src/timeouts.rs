@@ -32,12 +32,23 @@ pub enum TimeoutSource {
     EarlierPolicy,
 }
 
-/// During aggressive ageing, a session ends when less than this much of its timeout remains (J21, J22).
+/// A part of a session's timeout, such as the part that aggressive ageing removes (J21, J22).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum AgeoutCutoff {
     Seconds(u32),
     /// A percentage of the session's timeout.
     Percent(u8),
+}
+
+impl AgeoutCutoff {
+    /// Returns the length of this part of a timeout, in milliseconds.
+    #[inline]
+    pub fn ms_of(self, timeout_ms: u64) -> u64 {
+        match self {
+            AgeoutCutoff::Seconds(s) => u64::from(s) * 1000,
+            AgeoutCutoff::Percent(percent) => timeout_ms * u64::from(percent) / 100,
+        }
+    }
 }
 
 impl std::fmt::Display for AgeoutCutoff {
@@ -81,10 +92,8 @@ impl TimeoutClass {
     #[inline]
     pub fn aggressive_timeout_ms(&self, early_ageout_s: u32) -> Option<u64> {
         let timeout_ms = self.timeout_ms?;
-        let cutoff_ms = match self.early_ageout_cutoff.unwrap_or(AgeoutCutoff::Seconds(early_ageout_s)) {
-            AgeoutCutoff::Seconds(s) => u64::from(s) * 1000,
-            AgeoutCutoff::Percent(percent) => timeout_ms * u64::from(percent) / 100,
-        };
+        let cutoff_ms =
+            self.early_ageout_cutoff.unwrap_or(AgeoutCutoff::Seconds(early_ageout_s)).ms_of(timeout_ms);
         Some(timeout_ms.saturating_sub(cutoff_ms).max(timeout_ms.min(AGGRESSIVE_TIMEOUT_MS_MIN)))
     }
 }

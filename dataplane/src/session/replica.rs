@@ -194,13 +194,17 @@ pub enum DeletionClaim {
     PolicyDenial(PolicyVersion),
     /// The node displaced a UDP flow of which it knew at most one packet in each direction.
     Displacement,
+    /// The node displaced an established session under `aging.displace_idle`, which needs format 11.
+    IdleDisplacement,
 }
 
 impl DeletionClaim {
     /// Returns the reason in a deletion with this claim.
     pub fn reason(self) -> EndReason {
         match self {
-            DeletionClaim::UnconfirmedExpiry | DeletionClaim::Displacement => EndReason::Aged,
+            DeletionClaim::UnconfirmedExpiry
+            | DeletionClaim::Displacement
+            | DeletionClaim::IdleDisplacement => EndReason::Aged,
             DeletionClaim::UplinkLoss | DeletionClaim::PolicyDenial(_) => EndReason::Denied,
         }
     }

@@ -75,6 +75,10 @@ pub struct AgeingStatus {
     pub cause: Option<String>,
     /// The time of the last mode change (RFC 3339, UTC). Null if the mode has not changed since startup.
     pub since: Option<String>,
+    /// Idle established sessions that new flows have displaced on this node since startup
+    /// (`aging.displace_idle`).
+    #[serde(default)]
+    pub idle_sessions_displaced: u64,
 }
 
 /// A node's transition to or from aggressive ageing.
@@ -102,4 +106,7 @@ pub struct ReapedCounts {
     /// Unfinished TCP handshakes that new flows displaced, in a full table or at `limits.half_open_percent`.
     #[serde(rename = "half_open")]
     pub by_half_open_limit: u64,
+    /// Idle established sessions that new flows displaced (`aging.displace_idle`).
+    #[serde(rename = "displace_idle", default)]
+    pub by_displace_idle: u64,
 }

@@ -75,8 +75,10 @@ fn format_ageing_transition(transition: &AgeingTransition) -> String {
         transition.time, ageing.epoch, transition.node
     );
     if !ageing.aggressive {
-        let ended_early: u64 =
-            reaped.by_early_ageout + reaped.by_early_idle_limit + reaped.by_half_open_limit;
+        let ended_early: u64 = reaped.by_early_ageout
+            + reaped.by_early_idle_limit
+            + reaped.by_half_open_limit
+            + reaped.by_displace_idle;
         text.push_str(&format!("; {ended_early} sessions were ended early"));
     }
     text

@@ -38,6 +38,7 @@ pub(crate) fn parse_aging(
         }
     }
     check_watermarks(&section, &settings, r);
+    settings.displace_idle = parse_displace_idle(&section, &settings, r);
     let entries = section.array_of_tables("early", "aging.early", r);
     if let Some((at, _)) = entries.get(EARLY_AGEOUT_ENTRIES_MAX) {
         let help = "remove some entries. One entry can cover a whole protocol: { protocol = \"udp\", \
@@ -163,6 +164,39 @@ fn resolve_application(
     found
 }
 
+fn parse_part_of_timeout(text: &str) -> Option<AgeoutCutoff> {
+    let number = |unit: &str| text.strip_suffix(unit).and_then(|n| n.trim().parse::<u32>().ok());
+    let seconds = number("s").filter(|s| (1..=EARLY_AGEOUT_S_MAX).contains(s)).map(AgeoutCutoff::Seconds);
+    let percent = number("%").filter(|p| (1..=100).contains(p)).map(|p| AgeoutCutoff::Percent(p as u8));
+    seconds.or(percent)
+}
+
+fn parse_displace_idle(
+    section: &TomlSection<'_>,
+    settings: &AgingSettings,
+    r: &mut DiagnosticCollector<'_>,
+) -> Option<AgeoutCutoff> {
+    let value = section.get("displace_idle")?;
+    let idle_time = match value.get_ref().as_integer() {
+        Some(seconds) => parse_part_of_timeout(&format!("{seconds}s")),
+        None => value.get_ref().as_str().and_then(parse_part_of_timeout),
+    };
+    if idle_time.is_none() {
+        let help = format!(
+            "write seconds (\"1s\" to \"{EARLY_AGEOUT_S_MAX}s\") or a percentage of the timeout (\"1%\" to \
+             \"100%\"). To displace no idle session, remove the key"
+        );
+        r.error(start_offset(value), "`displace_idle` in [aging] is not a valid idle time", help);
+    } else if settings.is_aggressive_ageing_disabled() {
+        r.warn(
+            start_offset(value),
+            "`displace_idle` has no effect, because aggressive ageing never starts",
+            "set high_watermark = 80 and low_watermark = 60".to_string(),
+        );
+    }
+    idle_time
+}
+
 fn parse_ageout_cutoff(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Option<AgeoutCutoff> {
     section.require(
         "cutoff",
@@ -170,10 +204,7 @@ fn parse_ageout_cutoff(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_
         r,
     )?;
     let (at, text) = section.string_with_offset("cutoff", r)?;
-    let number = |unit: &str| text.strip_suffix(unit).and_then(|n| n.trim().parse::<u32>().ok());
-    let seconds = number("s").filter(|s| (1..=EARLY_AGEOUT_S_MAX).contains(s)).map(AgeoutCutoff::Seconds);
-    let percent = number("%").filter(|p| (1..=100).contains(p)).map(|p| AgeoutCutoff::Percent(p as u8));
-    let cutoff = seconds.or(percent);
+    let cutoff = parse_part_of_timeout(text);
     if cutoff.is_none() {
         let message = format!("{} is not a valid cutoff", quote_for_message(text));
         r.error(

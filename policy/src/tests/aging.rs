@@ -100,8 +100,9 @@ sessions_per_source = 7
 half_open_percent = 8
 ";
     let file = check_with_rule(text).2.unwrap();
-    let AgingSettings { high_watermark, low_watermark, early_ageout_s, dwell_s, early_ageout_overrides } =
-        &file.aging;
+    let AgingSettings {
+        high_watermark, low_watermark, early_ageout_s, dwell_s, early_ageout_overrides, ..
+    } = &file.aging;
     assert_eq!((high_watermark, low_watermark, early_ageout_s, dwell_s), (&80, &60, &30, &5));
     let cutoffs: Vec<_> = early_ageout_overrides.iter().map(|e| e.remaining_timeout_cutoff).collect();
     assert_eq!(cutoffs, [AgeoutCutoff::Percent(40), AgeoutCutoff::Seconds(10)]);
@@ -120,5 +121,27 @@ half_open_percent = 8
             Some(1),
             "{table_text:?}"
         );
+    }
+}
+
+#[test]
+fn displace_idle_takes_seconds_or_a_share_and_needs_format_11() {
+    let check = |value: &str| {
+        check_with_rule(&format!(
+            "[aging]\nhigh_watermark = 80\nlow_watermark = 60\ndisplace_idle = {value}\n"
+        ))
+        .2
+    };
+    for (value, expected) in [
+        ("'50%'", AgeoutCutoff::Percent(50)),
+        ("'900s'", AgeoutCutoff::Seconds(900)),
+        ("900", AgeoutCutoff::Seconds(900)),
+    ] {
+        let file = check(value).unwrap();
+        assert_eq!(file.aging.displace_idle, Some(expected));
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
+    }
+    for value in ["0", "-1", "'0%'", "'101%'", "'15m'", "true", "0.5", "''"] {
+        assert!(check(value).is_none(), "{value}");
     }
 }

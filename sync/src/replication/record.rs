@@ -207,6 +207,7 @@ impl From<DeletionClaim> for WireClaim {
             DeletionClaim::UplinkLoss => (2, 0, 0),
             DeletionClaim::PolicyDenial(version) => (3, version.revision, version.lists_raft_index),
             DeletionClaim::Displacement => (4, 0, 0),
+            DeletionClaim::IdleDisplacement => (5, 0, 0),
         };
         WireClaim { kind, revision: revision.into(), lists_raft_index: lists_raft_index.into() }
     }
@@ -222,6 +223,7 @@ impl WireClaim {
             2 => Some(DeletionClaim::UplinkLoss),
             3 => Some(DeletionClaim::PolicyDenial(version)),
             4 => Some(DeletionClaim::Displacement),
+            5 => Some(DeletionClaim::IdleDisplacement),
             _ => None,
         }
     }

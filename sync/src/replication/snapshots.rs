@@ -135,6 +135,7 @@ fn add_batches(snapshot: &mut Snapshot) {
     for (name, claim) in [
         ("expiry", DeletionClaim::UnconfirmedExpiry),
         ("displacement", DeletionClaim::Displacement),
+        ("idle", DeletionClaim::IdleDisplacement),
         ("uplink", DeletionClaim::UplinkLoss),
         ("policy", DeletionClaim::PolicyDenial(PolicyVersion { revision: 42, lists_raft_index: 43 })),
     ] {

@@ -88,6 +88,8 @@ counts! {
     sessions_repaired: 50,
     /// Finished sessions that new flows displaced.
     sessions_displaced: 1_000,
+    /// Idle connections that made room for new ones.
+    idle_connections_displaced: 3_000,
     /// Restarts of all nodes, in any order.
     cluster_restarts: 15,
     /// Files from which a node restored sessions.

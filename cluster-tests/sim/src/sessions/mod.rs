@@ -10,10 +10,12 @@ mod counts;
 mod faults;
 mod flows;
 mod frame;
+mod idle_table;
 mod long_faults;
 mod messaging;
 mod net;
 mod node;
+mod numbered_connections;
 mod oracle;
 mod peer_links;
 mod periodic_checks;
@@ -51,6 +53,8 @@ const TRAFFIC_PAUSE_US: u64 = 300_000;
 const SEEDS_PER_CATCH_UP: u64 = 37;
 /// One in this many restarts the whole cluster instead.
 const SEEDS_PER_RESTART: u64 = 9;
+/// One in this many fills the tables with idle connections instead.
+const SEEDS_PER_IDLE_TABLE: u64 = 19;
 
 /// Runs the simulation for one seed.
 ///
@@ -67,6 +71,7 @@ pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, Fai
     let violation = catch_panic(|| match seed % SEEDS_PER_CATCH_UP {
         0 => world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
         _ if seed.is_multiple_of(SEEDS_PER_RESTART) => world.simulate_restart(restart::Safeguards::ALL),
+        _ if seed.is_multiple_of(SEEDS_PER_IDLE_TABLE) => world.simulate_idle_table(),
         _ => world.simulate(),
     })
     .err();

@@ -12,7 +12,7 @@ use tidegate_sync::replication::failure_detector::DetectorConfig;
 pub(super) struct SessionSimPlan {
     pub(super) nodes: usize,
     /// The number of workers, by node index.
-    workers: [u16; 4],
+    pub(super) workers: [u16; 4],
     /// The session table capacity, by node index.
     capacity: [u32; 4],
     /// The number of fault phases. A calm (fault-free) phase follows each one.
@@ -53,6 +53,8 @@ pub(super) struct SessionSimPlan {
     pub(super) has_pressure_phase: bool,
     /// True if the rules have `tcp_rst`.
     pub(super) sends_resets: bool,
+    /// The contents of the policy's `[aging]` table.
+    pub(super) aging_keys: &'static str,
     pub(super) format: Format,
 }
 
@@ -111,6 +113,7 @@ impl SessionSimPlan {
             long_fault: None,
             has_pressure_phase: false,
             sends_resets: false,
+            aging_keys: "early_ageout = 1795",
             format: Format::NEWEST,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.

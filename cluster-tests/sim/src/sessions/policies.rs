@@ -38,8 +38,9 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
     let has_second_zone: bool = plan.uplink_layout() == Some(UplinkLayout::ZonePerUplink);
     let server_zone: &str = if has_second_zone { "any" } else { "inside" };
     let mut out = format!(
-        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\nearly_ageout = 1795\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
-        TCP_INITIAL_TIMEOUT_US / 1_000_000
+        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\n{}\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
+        TCP_INITIAL_TIMEOUT_US / 1_000_000,
+        plan.aging_keys
     );
     let kinds = FlowKind::ALL;
     let rotated = (0..kinds.len()).map(|n| kinds[(n + revision as usize) % kinds.len()]);

@@ -2,7 +2,7 @@
 
 use super::oracle::SessionViolation;
 use super::restart_hosts::{RestartHosts, SAVED_CONNECTIONS};
-use super::world::{SessionWorld, SimMachine};
+use super::world::SessionWorld;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::PeerNameTable;
 use tidegate_sync::replication::coordinator::{PeerAtSave, RestoreDecision, RestoreState};
@@ -47,13 +47,8 @@ struct RestartRun<'a> {
 
 impl SessionWorld {
     pub(super) fn simulate_restart(&mut self, safeguards: Safeguards) -> Result<(), SessionViolation> {
-        self.plan.use_large_tables(2, 4 * SAVED_CONNECTIONS as u32);
-        (self.plan.sends_resets, self.plan.format) = (true, safeguards.format);
-        self.plan.check_interval_us = u64::MAX / 2;
-        self.unchecked_frames = Some(Vec::new());
-        self.machines = (1..=self.plan.nodes as u16)
-            .map(|node_id| SimMachine { node_id, incarnation: 0, node: None })
-            .collect();
+        self.prepare_numbered_connections(4 * SAVED_CONNECTIONS as u32);
+        self.plan.format = safeguards.format;
         let disks = self.machines.iter().map(|_| Disk::default()).collect();
         RestartRun { world: self, hosts: RestartHosts::default(), disks, safeguards }.run()
     }

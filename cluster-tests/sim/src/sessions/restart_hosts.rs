@@ -1,13 +1,14 @@
-//! The hosts of a site that restarts. They judge only by the packets that they receive. Each packet goes through a random
+//! The hosts of a site that restarts. They judge only by the packets that they receive. Each packet goes through a
 //! node that is ready.
 
 use super::flows::FlowKind;
-use super::frame::{self, ACK, CLIENT_SIDE, FlowTuple, ParsedFrame, SERVER_SIDE, SYN, SimSegment, TCP};
+use super::frame::{ACK, SYN};
+use super::numbered_connections::FIRST_CLIENT_PORT;
 use super::oracle::SessionViolation;
 use super::restart::STEP_MS;
 use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
-use tidegate_dataplane::engine::{FrameBuffer, PortFilter};
+use tidegate_dataplane::engine::PortFilter;
 
 /// The connections below this number exist before the restart.
 pub(super) const SAVED_CONNECTIONS: usize = 3_000;
@@ -17,7 +18,6 @@ const CONNECTIONS_PER_BURST: usize = 100;
 /// Hosts send keepalives, open a connection and repeat their SYNs at this interval.
 const SEND_INTERVAL_MS: u64 = 200;
 const CONNECT_TIMEOUT_MS: u64 = 2_000;
-const FIRST_CLIENT_PORT: u16 = 10_000;
 
 #[derive(Default)]
 pub(super) struct RestartHosts {
@@ -87,15 +87,13 @@ impl RestartHosts {
 
     fn receive(&mut self, world: &mut SessionWorld) -> Result<(), SessionViolation> {
         world.run_for_ms(STEP_MS)?;
-        for (node, bytes) in world.unchecked_frames.replace(Vec::new()).unwrap_or_default() {
-            let Some(ParsedFrame { tuple, segment, .. }) = frame::parse(&bytes) else { continue };
-            let number = usize::from(tuple.client.1 - FIRST_CLIENT_PORT);
-            if segment.flags == SYN {
+        for (node, number, flags) in world.take_segments() {
+            if flags == SYN {
                 send(world, number, false, SYN | ACK);
-            } else if segment.flags == SYN | ACK {
+            } else if flags == SYN | ACK {
                 self.opening.remove(&number);
                 send(world, number, true, ACK);
-            } else if segment.flags == ACK {
+            } else if flags == ACK {
                 self.heard.insert(number);
             } else if number < SAVED_CONNECTIONS && !self.cleared.contains(&number) {
                 return Err(format!("node {} resets saved connection {number}", node + 1).into());
@@ -135,18 +133,19 @@ fn ready_nodes(world: &SessionWorld) -> Vec<usize> {
     (0..world.machines.len()).filter(|it| world.is_ready(*it)).collect()
 }
 
-/// Sends a segment without data. Both hosts have the initial sequence number 1,000.
 fn send(world: &mut SessionWorld, number: usize, from_client: bool, flags: u8) {
     let ready = ready_nodes(world);
     // The bursts that open the saved connections take symmetric paths, so that none is lost before the restart.
     let is_before_restart = world.net.bytes_per_s.is_none();
-    let node =
-        if is_before_restart { ready.get(number % world.machines.len()) } else { world.rng.pick(&ready) };
-    let Some(node) = node.copied() else { return };
-    let client = ([10, 1, 0, 1 + (number % 200) as u8], FIRST_CLIENT_PORT + number as u16);
-    let tuple = FlowTuple { protocol: TCP, client, server: ([10, 2, 0, 1], FlowKind::TcpIdle.server_port()) };
-    let (seq, ack) = (1_000 + u32::from(flags == ACK), if flags == SYN { 0 } else { 1_001 });
-    let port = if from_client { CLIENT_SIDE } else { SERVER_SIDE };
-    let bytes = frame::build(port, number, &tuple, from_client, &SimSegment { flags, seq, ack, len: 0 });
-    world.deliver_to_node(node, FrameBuffer::new(port, bytes));
+    let node = if is_before_restart {
+        ready.get(number % world.machines.len())
+    } else if number >= SAVED_CONNECTIONS {
+        // As with ECMP, a repeated SYN takes the same path.
+        ready.get((number + usize::from(from_client)) % ready.len().max(1))
+    } else {
+        world.rng.pick(&ready)
+    };
+    if let Some(node) = node {
+        world.send_segment(*node, number, from_client, flags);
+    }
 }

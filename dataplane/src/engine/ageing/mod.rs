@@ -14,7 +14,7 @@ mod reset_queue;
 mod sweep_cursor;
 mod unanswered;
 
-pub(in crate::engine) use reset_queue::{QueuedReset, ResetQueue, ResetStep, RoutedReset};
+pub(in crate::engine) use reset_queue::{QueuedReset, ResetQueue, ResetStep, RoutedReset, SessionResets};
 pub(in crate::engine) use sweep_cursor::SweepCursor;
 pub(in crate::engine) use unanswered::UnansweredFlows;
 

@@ -1,13 +1,16 @@
 //! The TCP resets that are owed to the endpoints of ended sessions (`docs/internals/sessions.md#resets`).
 
 use crate::engine::limits::RateLimit;
+use crate::engine::replication::IdleQuery;
 use crate::names::ZoneId;
 use crate::packet::build::TcpReset;
 use crate::route::RouteResolution;
+use crate::session::record::SessionId;
 use crate::time::Now;
 use std::collections::VecDeque;
 
 const QUEUED_RESETS_MAX: usize = 262_144;
+const HELD_SESSIONS_MAX: usize = 16_384;
 /// A retry counts too, which bounds the requests for neighbour resolution.
 const ATTEMPTS_PER_S: u32 = 10_000;
 /// The answer to a probe costs up to three error replies, and probes may use half of their rate.
@@ -42,6 +45,44 @@ pub(in crate::engine) struct QueuedReset {
     first_deferred_at: Option<Now>,
 }
 
+/// The resets for both endpoints of a session.
+#[derive(Clone, Copy)]
+pub(in crate::engine) struct SessionResets {
+    pub(in crate::engine) resets: [RoutedReset; 2],
+    pub(in crate::engine) step: ResetStep,
+    /// True if the connection does not depend on the groups, so that only the peers can tell that it is idle.
+    pub(in crate::engine) was_on_standby: bool,
+}
+
+/// The resets of displaced sessions, which wait for the peers' answers to an idle query.
+#[derive(Default)]
+pub(in crate::engine) struct HeldResets {
+    entries: VecDeque<(IdleQuery, SessionResets)>,
+    /// Number of entries, from the front, whose queries have been taken.
+    queried: usize,
+}
+
+impl HeldResets {
+    /// Returns false if there is no room.
+    pub(in crate::engine) fn hold(&mut self, query: IdleQuery, resets: SessionResets) -> bool {
+        let has_room = self.entries.len() < self.entries.capacity();
+        self.entries.extend(has_room.then_some((query, resets)));
+        has_room
+    }
+
+    pub(in crate::engine) fn take_queries(&mut self, max: usize) -> impl Iterator<Item = IdleQuery> {
+        let first = self.queried;
+        self.queried = self.entries.len().min(first.saturating_add(max));
+        self.entries.range(first..self.queried).map(|(query, _)| *query)
+    }
+
+    pub(in crate::engine) fn release(&mut self, id: SessionId) -> Option<SessionResets> {
+        let index = self.entries.range(..self.queried).position(|(query, _)| query.id == id)?;
+        self.queried -= 1;
+        self.entries.remove(index).map(|(_, resets)| resets)
+    }
+}
+
 struct PacedQueue {
     entries: VecDeque<QueuedReset>,
     rate_limit: RateLimit,
@@ -63,6 +104,9 @@ pub(in crate::engine) struct ResetQueue {
     probes: PacedQueue,
     /// When the sweep last saw a group whose hosts could use another node.
     pub(in crate::engine) last_standby_at: Now,
+    /// True if the sweep last saw this node active for all groups.
+    pub(in crate::engine) is_node_active: bool,
+    pub(in crate::engine) held: HeldResets,
 }
 
 impl ResetQueue {
@@ -71,6 +115,8 @@ impl ResetQueue {
             resets: PacedQueue::new(ATTEMPTS_PER_S),
             probes: PacedQueue::new(error_replies_per_s.div_ceil(ERROR_REPLIES_PER_PROBE)),
             last_standby_at: Now(0),
+            is_node_active: false,
+            held: HeldResets::default(),
         }
     }
 
@@ -80,6 +126,8 @@ impl ResetQueue {
         for entries in [&mut self.resets.entries, &mut self.probes.entries] {
             let _ = entries.try_reserve_exact(capacity.saturating_sub(entries.len()));
         }
+        let held = &mut self.held.entries;
+        let _ = held.try_reserve_exact(HELD_SESSIONS_MAX.min(capacity).saturating_sub(held.len()));
     }
 
     #[inline]

@@ -329,8 +329,7 @@ impl Forwarder {
         state.routing.usage.add_host(ctx.tuple.src);
         state.routing.usage.add_host(ctx.tuple.dst);
         state.routing.usage.add_egress(egress_id);
-        let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, cold);
-        hot.connection_state = session_state as u8;
+        let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, session_state, cold);
         hot.ingress_zones = [ctx.zone, to_zone];
         hot.last_seen_ms = now.wrapping_ms_u32();
         hot.egress_ids = [egress_id.0, EgressId::UNRESOLVED.0];

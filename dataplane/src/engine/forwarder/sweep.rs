@@ -45,8 +45,11 @@ impl Forwarder {
         self.advance_address_list_scan(state, elapsed_ms);
         self.advance_uplink_loss_scan(state, elapsed_ms);
         self.unreachable_ports.end_unused_sessions(state);
-        if elapsed_ms > 0 && (!self.is_active_for_all_groups(state) || self.are_hosts_shared()) {
-            state.reset_queue.last_standby_at = now;
+        if elapsed_ms > 0 {
+            state.reset_queue.is_node_active = self.is_active_for_all_groups(state);
+            if !state.reset_queue.is_node_active || self.are_hosts_shared() {
+                state.reset_queue.last_standby_at = now;
+            }
         }
         match state.sweep_cursor.take_scan_budget(elapsed_ms, state.sessions.slot_high_water_mark()) {
             0 => {}

@@ -6,12 +6,17 @@ use crate::time::Now;
 /// After a displacement, new handshakes are kept out of the XDP fast path for this long.
 const DISPLACEMENT_COOLDOWN_MS: u64 = 1_000;
 
+/// Number of shortages for which samples of finished sessions are kept.
+const SAMPLED_SHORTAGES: usize = 16;
+
 pub(in crate::engine) struct AdmissionState {
     /// Indexed by [`LimitKind`], and then by whether the limit is log-only.
     pub(in crate::engine) hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
     /// Time at which a handshake was last displaced to free its slot.
     pub(in crate::engine) last_displacement_at: Option<Now>,
     pub(in crate::engine) candidate_searches: CandidateSearches,
+    /// Has its own budget, which a fruitless search for finished sessions cannot use up.
+    pub(in crate::engine) idle_search: CandidateSearches,
 }
 
 impl AdmissionState {
@@ -19,7 +24,8 @@ impl AdmissionState {
         AdmissionState {
             hit_event_throttles: Default::default(),
             last_displacement_at: None,
-            candidate_searches: CandidateSearches::new(capacity),
+            candidate_searches: CandidateSearches::new(capacity, SAMPLED_SHORTAGES),
+            idle_search: CandidateSearches::new(capacity, 1),
         }
     }
 

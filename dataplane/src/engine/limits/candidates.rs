@@ -18,8 +18,6 @@ const CLOSED_IDLE_MS_MIN: u32 = 1_000;
 const SAMPLE_SLOTS: u32 = 16_384;
 /// Unless a sample covers the table, only this part of it is displaced before the next one is taken.
 const USED_PART_OF_SAMPLE: usize = 8;
-/// Number of shortages whose samples are kept.
-const SEARCHES: usize = 16;
 /// The budget counts visits to slots. Checking a candidate costs as much as this many.
 const CANDIDATE_COST: u64 = 24;
 const BUDGET_PER_MS: u64 = 20_000;
@@ -86,8 +84,7 @@ pub(in crate::engine) fn is_idle_candidate(hot: &HotLine, includes_handshakes: b
 #[derive(Default)]
 struct Search {
     shortage: Option<Shortage>,
-    /// Whether each remaining candidate looks finished, its idle time and its slot. The last one is used first, so
-    /// that an open connection has the most time to retransmit.
+    /// Whether each remaining candidate has priority, its idle time and its slot. The last one is used first.
     candidates: Vec<(bool, u32, u32)>,
     samples_taken: u32,
     displacements_left: usize,
@@ -99,11 +96,10 @@ struct Search {
 impl Search {
     fn take_sample(
         &mut self,
-        shortage: &Shortage,
         sessions: &Sessions,
         stride: u32,
         now: Now,
-        is_candidate: impl Fn(SlotId, &HotLine) -> bool,
+        priority: impl Fn(SlotId, &HotLine) -> Option<bool>,
     ) {
         self.samples_taken = self.samples_taken.wrapping_add(1);
         self.fruitless_samples += 1;
@@ -111,8 +107,7 @@ impl Search {
         let hot_lines: &[HotLine] = sessions.hot_lines();
         self.candidates.extend(slots.filter_map(|slot| {
             let hot: &HotLine = &hot_lines[slot as usize];
-            is_candidate(SlotId(slot), hot)
-                .then(|| (shortage.looks_finished(hot, now), hot.idle_ms(now.wrapping_ms_u32()), slot))
+            Some((priority(SlotId(slot), hot)?, hot.idle_ms(now.wrapping_ms_u32()), slot))
         }));
         self.candidates.sort_unstable();
         self.displacements_left =
@@ -129,22 +124,23 @@ pub(in crate::engine) struct CandidateSearches {
 }
 
 impl CandidateSearches {
-    pub(in crate::engine) fn new(session_capacity: u32) -> CandidateSearches {
+    /// `shortages` is the number of shortages whose samples are kept.
+    pub(in crate::engine) fn new(session_capacity: u32, shortages: usize) -> CandidateSearches {
         let search = |_| Search {
             candidates: Vec::with_capacity(session_capacity.min(SAMPLE_SLOTS) as usize),
             ..Search::default()
         };
-        CandidateSearches { searches: (0..SEARCHES).map(search).collect(), ..CandidateSearches::default() }
+        CandidateSearches { searches: (0..shortages).map(search).collect(), ..CandidateSearches::default() }
     }
 
     /// Returns the oldest candidate that `is_displaceable` accepts, unless the budget runs out first.
-    /// `is_candidate` is the cheaper test that selects the sample.
+    /// `priority` is the cheaper test that selects the sample. It returns `Some(true)` for those that go first.
     pub(in crate::engine) fn find(
         &mut self,
         shortage: Shortage,
         sessions: &Sessions,
         now: Now,
-        is_candidate: impl Fn(SlotId, &HotLine) -> bool,
+        priority: impl Fn(SlotId, &HotLine) -> Option<bool>,
         is_displaceable: impl Fn(SlotId) -> bool,
     ) -> Option<SlotId> {
         let elapsed_ms: u64 = now.ms_since(std::mem::replace(&mut self.budget_updated_at, now));
@@ -184,7 +180,7 @@ impl CandidateSearches {
                 None => {
                     self.budget =
                         self.budget.checked_sub((sessions.slot_high_water_mark() / stride).into())?;
-                    search.take_sample(&shortage, sessions, stride, now, &is_candidate);
+                    search.take_sample(sessions, stride, now, &priority);
                 }
             }
         }

@@ -16,7 +16,7 @@ use std::ops::Range;
 const SESSIONS_PER_FREE_SLOT_FOR_SOURCE: u32 = 8;
 /// The factor for an IPv6 /64 and for a destination. It is higher, so that a busy host is refused before its
 /// neighbours and the other clients of its server.
-const SESSIONS_PER_FREE_SLOT_FOR_GROUP: u32 = 32;
+pub(in crate::engine) const SESSIONS_PER_FREE_SLOT_FOR_GROUP: u32 = 32;
 
 /// Counting starts at this occupancy of the unreserved slots. Below it, no host can be over its share, and
 /// new flows avoid the cost of counting.
@@ -51,7 +51,7 @@ impl Limits {
         let is_filling: bool = u64::from(sessions.len()) * 100
             >= u64::from(sessions.unreserved_slots()) * percent
             || sessions.pressure().fullest_peer_free_slots.is_some();
-        let should_count: bool = is_filling && sessions.is_fair_share_enabled();
+        let should_count: bool = is_filling && (sessions.is_fair_share_enabled() || self.has_displace_idle);
         if should_count != state.is_counting {
             *state =
                 FairShareState { is_counting: should_count, next_catch_up_slot: should_count.then_some(0) };
@@ -69,6 +69,13 @@ impl Limits {
         first..end
     }
 
+    /// Returns the number of sessions that the flow's source has on this node, once all have been counted.
+    pub(in crate::engine) fn sessions_of_source(&self, flow: &NewFlow) -> Option<u32> {
+        let key = self.shared.key(KeyKind::Source, flow.from_zone.0.into(), flow.tuple.src);
+        (self.fair_share.is_counting && self.fair_share.next_catch_up_slot.is_none())
+            .then(|| self.shared.share_counts.count(key))
+    }
+
     /// Returns a hit if the flow's source address or IPv6 /64 is over its share.
     #[inline]
     pub(in crate::engine) fn source_share_hit(
@@ -76,7 +83,7 @@ impl Limits {
         sessions: &Sessions,
         flow: &NewFlow,
     ) -> Option<LimitHit> {
-        if !self.fair_share.is_counting {
+        if !self.fair_share.is_counting || !sessions.is_fair_share_enabled() {
             return None;
         }
         let (zone, source) = (flow.from_zone, flow.tuple.src);
@@ -101,7 +108,7 @@ impl Limits {
         sessions: &Sessions,
         flow: &NewFlow,
     ) -> Option<LimitHit> {
-        if !self.fair_share.is_counting {
+        if !self.fair_share.is_counting || !sessions.is_fair_share_enabled() {
             return None;
         }
         let key: KeyHash = self.shared.key(KeyKind::Destination, 0, flow.tuple.dst);

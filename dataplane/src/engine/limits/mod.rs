@@ -33,6 +33,7 @@ mod syn_flood;
 
 pub(in crate::engine) use admission::AdmissionState;
 pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage, is_idle_candidate};
+pub(in crate::engine) use fair_share::SESSIONS_PER_FREE_SLOT_FOR_GROUP;
 pub use hit::{LimitHit, LimitKind, NewFlow};
 pub use rate_limit::RateLimit;
 pub(in crate::engine) use shared::KeyKind;
@@ -54,6 +55,8 @@ pub(in crate::engine) struct Limits {
     shard_count: u32,
     /// `limits.sessions_per_source`, or 0 for no limit.
     sessions_per_source: u32,
+    /// True if the policy sets `aging.displace_idle`, which needs the counts of fair share.
+    has_displace_idle: bool,
     counted_limits: CountedLimits,
     fair_share: FairShareState,
     handshakes: HandshakeQueue,
@@ -65,6 +68,7 @@ impl Limits {
             shared: Arc::new(SharedLimitState::new(config.hash_key, config.session_capacity)),
             shard_count: config.shard_count.into(),
             sessions_per_source: 0,
+            has_displace_idle: false,
             counted_limits: CountedLimits::default(),
             fair_share: FairShareState::default(),
             handshakes: HandshakeQueue::new(config.session_capacity, config.hash_key[0])?,
@@ -82,6 +86,7 @@ impl Limits {
     pub(in crate::engine) fn set_policy(&mut self, policy: &Policy) {
         self.shared.allocate_for(policy);
         self.sessions_per_source = policy.limits().sessions_per_source;
+        self.has_displace_idle = policy.aging().displace_idle.is_some();
         self.counted_limits.set_limits(policy.named_limits());
     }
 

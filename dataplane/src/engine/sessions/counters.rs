@@ -9,6 +9,8 @@ pub struct EarlyExpiryCounters {
     pub early_cutoff: u64,
     /// Unfinished TCP handshakes that were displaced to free their slots.
     pub half_open: u64,
+    /// Established sessions that new flows displaced (`aging.displace_idle`).
+    pub displace_idle: u64,
 }
 
 impl EarlyExpiryCounters {
@@ -17,9 +19,10 @@ impl EarlyExpiryCounters {
         self.early_ageout += other.early_ageout;
         self.early_cutoff += other.early_cutoff;
         self.half_open += other.half_open;
+        self.displace_idle += other.displace_idle;
     }
 
     pub fn total(&self) -> u64 {
-        self.early_ageout + self.early_cutoff + self.half_open
+        self.early_ageout + self.early_cutoff + self.half_open + self.displace_idle
     }
 }

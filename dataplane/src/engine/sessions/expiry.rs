@@ -11,7 +11,7 @@ use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::TimeoutClassId;
 use crate::time::Now;
 use tidegate_rules::Policy;
-use tidegate_rules::timeouts::{TimeoutClass, TimeoutSource};
+use tidegate_rules::timeouts::{AGGRESSIVE_TIMEOUT_MS_MIN, AgeoutCutoff, TimeoutClass, TimeoutSource};
 
 /// First class ID for timeouts that sessions retain from earlier policies. The range ends below
 /// `TimeoutClassId(u16::MAX)`, which marks a replica without a class (`NO_TIMEOUT_CLASS`).
@@ -54,6 +54,8 @@ struct TimeoutClassDurations {
     is_half_open: bool,
     /// True if the class has its own aggressive ageing timeout (`aging.early`).
     has_early_cutoff: bool,
+    /// True for a rule's own `session_ttl` and for `never`.
+    is_spared_when_idle: bool,
 }
 
 impl TimeoutClassDurations {
@@ -67,6 +69,7 @@ impl TimeoutClassDurations {
             replica_refresh_interval_ms: replica_refresh_interval_ms(timeout_ms),
             is_half_open: class.source == TimeoutSource::TcpInitial,
             has_early_cutoff: class.early_ageout_cutoff.is_some(),
+            is_spared_when_idle: class.source == TimeoutSource::Rule || class.timeout_ms.is_none(),
         }
     }
 }
@@ -97,6 +100,7 @@ pub(in crate::engine) struct ExpiryTimes {
     /// Time of the last `advance_clock` call.
     now: Now,
     early_ageout_s: u32,
+    displace_idle: Option<AgeoutCutoff>,
     is_aggressive: bool,
     is_suspended: bool,
     /// Set when an effective timeout shrinks, which invalidates the XDP fast path entries. The half-open
@@ -110,6 +114,7 @@ pub(in crate::engine) struct ExpiryTimes {
 impl ExpiryTimes {
     pub(super) fn set_policy(&mut self, policy: &Policy) {
         self.early_ageout_s = policy.aging().early_ageout_s;
+        self.displace_idle = policy.aging().displace_idle;
         self.configured_by_class.clear();
         self.configured_by_class.extend(
             policy
@@ -144,6 +149,20 @@ impl ExpiryTimes {
 
     pub(in crate::engine) fn is_ageing_suspended(&self) -> bool {
         self.is_suspended
+    }
+
+    /// Returns true while new flows may displace idle sessions (`aging.displace_idle`).
+    #[inline]
+    pub(in crate::engine) fn is_displacing_idle(&self) -> bool {
+        self.is_aggressive && self.displace_idle.is_some() && !self.is_suspended
+    }
+
+    /// Returns the idle time beyond which a session of the class may be displaced, or `None` if it is spared.
+    #[inline]
+    pub(in crate::engine) fn displaceable_after_ms(&self, class: TimeoutClassId) -> Option<u64> {
+        let timeout_ms = self.class_timeouts(class).filter(|it| !it.is_spared_when_idle)?.timeout_ms;
+        let lag_ms = self.failure_detection_ms.map_or(0, |it| replica_grace_period_ms(timeout_ms, it));
+        Some(self.displace_idle?.ms_of(timeout_ms.into()).max(lag_ms.into()).max(AGGRESSIVE_TIMEOUT_MS_MIN))
     }
 
     /// Advances the clock. Timeouts that are growing back increase by the elapsed time.

@@ -6,6 +6,7 @@
 //! | `fastpath` | Merging XDP fast path counters, and removing sessions from the fast path |
 //! | `expiry` | The effective idle timeout of each class |
 //! | `dormant` | Restored sessions that have had no packet yet |
+//! | `lengthened` | The timeouts that idle sessions had before a policy lengthened them |
 //! | `origins` | Session counts per originating node |
 //! | `counters` | Counts of sessions that expired early |
 
@@ -13,6 +14,7 @@ mod counters;
 mod dormant;
 mod expiry;
 mod fastpath;
+mod lengthened;
 mod origins;
 
 pub use counters::EarlyExpiryCounters;
@@ -22,6 +24,7 @@ use crate::addr::{SessionKey, Tuple};
 use crate::engine::hot_flag;
 use crate::fastpath::FastPathShard;
 use crate::route::{EgressId, PortId, RouteSnapshot};
+use crate::session::State;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::{ColdLines, SessionId};
 use crate::session::uplink::UplinkEntry;
@@ -71,6 +74,12 @@ pub(in crate::engine) struct Sessions {
     handshakes_max: u32,
     /// One bit per slot. Empty until a session is restored.
     dormant_bitmap: Vec<u64>,
+    /// One entry per slot. Empty until a policy lengthens a timeout.
+    lengthened_timeouts: Vec<u64>,
+    /// Number of sessions in the state `OneWay`.
+    unanswered_count: u32,
+    /// The highest session count at which an idle session was displaced since aggressive ageing began.
+    pub(in crate::engine) count_at_idle_displacement: u32,
 }
 
 impl Deref for Sessions {
@@ -89,6 +98,9 @@ impl Sessions {
             handshakes_max: u32::MAX,
             table,
             dormant_bitmap: Vec::new(),
+            lengthened_timeouts: Vec::new(),
+            unanswered_count: 0,
+            count_at_idle_displacement: 0,
             expiry_times: ExpiryTimes::default(),
             fastpath_shard: FastPathShard::default(),
             session_counts_by_creator: OriginSessionCounts::default(),
@@ -134,6 +146,9 @@ impl Sessions {
 
     pub(in crate::engine) fn set_pressure(&mut self, pressure: TablePressure) {
         self.table_pressure = pressure;
+        if !pressure.aggressive_ageing {
+            self.count_at_idle_displacement = 0;
+        }
         let capacity = self.table.capacity();
         let percent_of_capacity = |percent: u32| (u64::from(capacity) * u64::from(percent) / 100) as u32;
         self.unreserved_slots =
@@ -203,16 +218,32 @@ impl Sessions {
         &mut self,
         slot: SlotId,
         is_key_forward: bool,
+        state: State,
         cold: ColdLines,
     ) -> &mut HotLine {
         self.session_counts_by_creator.add(cold.id());
         self.wake(slot);
+        self.forget_lengthening(slot);
+        self.unanswered_count += u32::from(state == State::OneWay);
         let (hot, stored_cold) = self.table.hot_and_cold_mut(slot);
         *stored_cold = cold;
+        hot.connection_state = state as u8;
         if is_key_forward {
             hot.flags |= flag::ORIGINAL_DIRECTION_LOW_TO_HIGH;
         }
         hot
+    }
+
+    /// Sets the state of a session that is not TCP.
+    #[inline]
+    pub(in crate::engine) fn set_flow_state(&mut self, slot: SlotId, state: State) {
+        let previous = std::mem::replace(&mut self.hot_mut(slot).connection_state, state as u8);
+        self.unanswered_count += u32::from(state == State::OneWay);
+        self.unanswered_count -= u32::from(previous == State::OneWay as u8);
+    }
+
+    pub(in crate::engine) fn unanswered_count(&self) -> u32 {
+        self.unanswered_count
     }
 
     /// Marks the next hops of recently active sessions in `slots` as in use, so that their neighbour entries
@@ -239,6 +270,7 @@ impl Sessions {
         self.unoffload(slot);
         let cold = self.table.cold_lines(slot);
         self.session_counts_by_creator.remove(cold.id());
+        self.unanswered_count -= u32::from(self.table.hot(slot).connection_state == State::OneWay as u8);
         self.table.remove(slot);
     }
 

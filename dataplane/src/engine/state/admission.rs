@@ -1,6 +1,5 @@
 //! Decides whether a permitted flow gets a session (`docs/internals/overload.md`).
 
-use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, Shortage};
 use crate::engine::state::owners::{Admission, LimitCheck};
@@ -54,10 +53,11 @@ impl Admission<'_> {
     /// admitted whatever its share, because it leaves the other hosts as many free slots as before.
     #[inline]
     fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
+        if self.sessions.expiry_times().is_displacing_idle() && self.displace_unused_sessions(flow) {
+            return Ok(());
+        }
         let (is_critical, sessions_before): (bool, u32) =
             (flow.decision.may_use_session_reserve, self.sessions.len());
-        // A critical flow uses the reserve instead of displacing a handshake, unless handshakes flood the table.
-        let may_displace: bool = !is_critical || self.limit_check().is_flooded_with_handshakes();
         if let Some(hit) = self
             .limit_check()
             .full_table_hit(flow)
@@ -71,8 +71,7 @@ impl Admission<'_> {
             if !has_room {
                 return Err(hit);
             }
-        } else if let Some(hit) =
-            self.limits.destination_share_hit(self.sessions, flow).filter(|_| may_displace)
+        } else if let Some(hit) = self.limit_check().binding_destination_hit(flow)
             && !self.displace_for_share(|check| {
                 check.limits.destination_share_hit(check.sessions, flow).is_some()
             })
@@ -83,12 +82,8 @@ impl Admission<'_> {
                 return Err(hit);
             }
         }
-        let is_at_handshake_limit: bool = flow.tuple.protocol == proto::TCP
-            && self.limits.handshakes().len() >= self.sessions.handshakes_max();
-        let should_spare_reserve: bool =
-            self.sessions.is_full() && self.limit_check().is_flooded_with_handshakes();
-        let needs_slot: bool =
-            should_spare_reserve || self.sessions.len() >= self.limit_check().usable_slots(flow);
+        let is_at_handshake_limit = self.limit_check().is_at_handshake_limit(flow);
+        let needs_slot = self.limit_check().needs_slot(flow);
         if is_at_handshake_limit || needs_slot && !self.displace_finished_session(Shortage::Slots) {
             self.displace_oldest_handshake(None);
         }

@@ -133,7 +133,12 @@ impl Admission<'_> {
             shortage,
             self.sessions,
             self.clock,
-            |slot, hot| self.limit_check().is_candidate(slot, hot, &shortage),
+            // Orphans go last, so that an open connection has the most time to retransmit.
+            |slot, hot| {
+                self.limit_check()
+                    .is_candidate(slot, hot, &shortage)
+                    .then(|| shortage.looks_finished(hot, self.clock))
+            },
             |slot| self.limit_check().is_displaceable(slot, &shortage),
         );
         self.admission_state.candidate_searches = searches;

@@ -80,8 +80,7 @@ impl ShardState {
             ..ColdLines::default()
         };
         let stamp = self.activation.stamp;
-        let hot = self.sessions.init_slot(slot, is_key_forward, cold);
-        hot.connection_state = State::OneWay as u8;
+        let hot = self.sessions.init_slot(slot, is_key_forward, State::OneWay, cold);
         hot.ingress_zones = [zone, zone];
         hot.last_seen_ms = now.wrapping_ms_u32().wrapping_sub(idle_ms);
         hot.policy_stamp = stamp;

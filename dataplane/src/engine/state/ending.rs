@@ -1,12 +1,12 @@
 //! Ends sessions, and catches up with connections that have closed in the XDP fast path.
 
 use crate::addr::proto;
-use crate::engine::ageing::ResetStep;
+use crate::engine::ageing::{ResetStep, SessionResets};
 use crate::engine::hot_flag;
-use crate::engine::replication::{deletion_record, is_permanently_replaceable};
+use crate::engine::replication::{IdleQuery, deletion_record, is_permanently_replaceable};
 use crate::engine::state::owners::Ending;
-use crate::session::record::local_flag;
-use crate::session::replica::DeletionClaim;
+use crate::session::record::{SessionId, local_flag};
+use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, State, tcp};
 use crate::table::SlotId;
 
@@ -35,23 +35,56 @@ impl Ending<'_> {
         self.end_session_with_claim(slot, EndReason::Aged, self.ownership().expiry_claim(slot));
     }
 
+    /// Ends an idle session to free its slot. Its resets wait for the peers, which may refuse the deletion.
+    pub(super) fn displace_idle(&mut self, slot: SlotId) {
+        if !self.is_replicated(slot) {
+            self.queue_resets(slot, EndReason::Aged, true);
+        } else if let Some(resets) = self.required_resets(slot, EndReason::Aged) {
+            let DeletionRecord { id, tuple, idle_ms, .. } =
+                deletion_record(self.sessions, slot, EndReason::Aged, self.clock);
+            if !self.reset_queue.held.hold(IdleQuery { id, tuple, idle_ms }, resets) {
+                self.counters.resets_dropped += 2;
+            }
+        }
+        self.end_session_with_claim(slot, EndReason::Aged, Some(DeletionClaim::IdleDisplacement));
+    }
+
+    /// Queues the resets of a displaced session, unless a peer's refusal has removed its tombstone.
+    pub(super) fn release_held_resets(&mut self, id: SessionId, is_confirmed: bool) {
+        if let Some(resets) = self.reset_queue.held.release(id)
+            && self.replication.has_tombstone(id)
+        {
+            self.push_resets(resets, is_confirmed);
+        }
+    }
+
     /// Queues the resets that `tcp_rst` requires for a session that is about to end.
     pub(super) fn queue_resets(&mut self, slot: SlotId, reason: EndReason, is_confirmed: bool) {
+        if let Some(resets) = self.required_resets(slot, reason) {
+            let is_final = reason == EndReason::Cleared || !self.may_continue_in_other_session(slot);
+            self.push_resets(resets, is_confirmed && is_final);
+        }
+    }
+
+    fn push_resets(
+        &mut self,
+        SessionResets { resets, step, was_on_standby }: SessionResets,
+        is_confirmed: bool,
+    ) {
+        for reset in resets.into_iter().filter(|_| is_confirmed || !was_on_standby) {
+            self.counters.resets_dropped += u64::from(!self.reset_queue.push(reset, step, is_confirmed));
+        }
+    }
+
+    fn required_resets(&mut self, slot: SlotId, reason: EndReason) -> Option<SessionResets> {
         self.leave_fastpath(slot);
         if !self.evaluator().needs_resets(slot) {
-            return;
+            return None;
         }
-        let is_confirmed: bool =
-            is_confirmed && (reason == EndReason::Cleared || !self.may_continue_in_other_session(slot));
         let was_on_peer: bool = !self.replication.was_last_packet_local(self.sessions, slot);
         let idle_ms: u64 = u64::from(self.sessions.hot(slot).idle_ms(self.clock.wrapping_ms_u32()));
-        // A connection that a standby has forwarded does not depend on the groups.
-        if !is_confirmed
-            && was_on_peer
-            && idle_ms + TAKEOVER_OVERLAP_MS < self.clock.ms_since(self.reset_queue.last_standby_at)
-        {
-            return;
-        }
+        let was_on_standby = was_on_peer
+            && idle_ms + TAKEOVER_OVERLAP_MS < self.clock.ms_since(self.reset_queue.last_standby_at);
         // By the time that a connection expires, live peers have reported its last packet.
         let may_be_outdated: bool = was_on_peer
             && (reason == EndReason::Cleared
@@ -60,18 +93,20 @@ impl Ending<'_> {
                     .as_ref()
                     .is_some_and(|it| self.ownership().involves_lost_peer(it, slot)));
         let step: ResetStep = if may_be_outdated { ResetStep::ResetThenProbe } else { ResetStep::Reset };
-        for reset in self.router().resets(slot) {
-            self.counters.resets_dropped += u64::from(!self.reset_queue.push(reset, step, is_confirmed));
-        }
+        Some(SessionResets { resets: self.router().resets(slot), step, was_on_standby })
+    }
+
+    fn is_replicated(&self, slot: SlotId) -> bool {
+        self.replication.is_enabled()
+            && !self.sessions.is_local_only(slot)
+            && (self.sessions.is_shared_with_peer(slot)
+                || self.replication.may_have_sent(self.sessions, slot))
     }
 
     /// Returns true if a peer may have picked up the connection midstream, and so knows nothing about this session.
     fn may_continue_in_other_session(&self, slot: SlotId) -> bool {
-        let is_replicated: bool = !self.sessions.is_local_only(slot)
-            && (self.sessions.is_shared_with_peer(slot)
-                || self.replication.may_have_sent(self.sessions, slot));
         self.replication.is_enabled()
-            && !is_replicated
+            && !self.is_replicated(slot)
             && self.policy.as_ref().is_some_and(|it| !it.tcp().syn_check || it.tcp().has_unchecked_rules)
     }
 
@@ -90,7 +125,9 @@ impl Ending<'_> {
         claim: Option<DeletionClaim>,
     ) {
         self.leave_fastpath(slot);
-        if reason == EndReason::Aged {
+        if claim == Some(DeletionClaim::IdleDisplacement) {
+            self.counters.reaped_early.displace_idle += 1;
+        } else if reason == EndReason::Aged {
             let hot = self.sessions.hot(slot);
             let (class, idle_ms) = (hot.timeout_class, hot.idle_ms(self.clock.wrapping_ms_u32()));
             // A displaced UDP session has a counter of its own.

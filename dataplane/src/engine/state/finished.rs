@@ -15,10 +15,12 @@ const PREDICTION_SLOTS_MAX: u32 = 65_536;
 impl LimitCheck<'_> {
     /// Returns true if a session could be displaced. Changes nothing.
     pub(in crate::engine) fn has_finished_session(&self, shortage: Shortage) -> bool {
+        self.slots_for_prediction().any(|slot| self.is_displaceable(slot, &shortage))
+    }
+
+    pub(super) fn slots_for_prediction(&self) -> impl Iterator<Item = SlotId> {
         let slots: u32 = self.sessions.slot_high_water_mark();
-        (0..slots)
-            .step_by(slots.div_ceil(PREDICTION_SLOTS_MAX).max(1) as usize)
-            .any(|slot| self.is_displaceable(SlotId(slot), &shortage))
+        (0..slots).step_by(slots.div_ceil(PREDICTION_SLOTS_MAX).max(1) as usize).map(SlotId)
     }
 
     /// Returns true for a closed or reset connection that this node owns and may displace. A refused handshake is not
@@ -44,14 +46,15 @@ impl LimitCheck<'_> {
             return false;
         }
         let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
-        let is_unused: bool = shortage.looks_finished(&hot, self.clock)
-            && self.is_finished(slot, &hot, &cold)
-            || self.ownership().is_abandoned(slot, &hot, self.clock);
-        if !is_unused {
+        let is_finished = shortage.looks_finished(&hot, self.clock) && self.is_finished(slot, &hot, &cold);
+        if !is_finished && !self.ownership().is_abandoned(slot, &hot, self.clock) {
             return false;
         }
-        let Some(flow) =
-            self.evaluator().flow_of_session(slot).filter(|it| !it.decision.may_use_session_reserve)
+        let is_closed = is_finished && State::from_u8(hot.connection_state).is_closing();
+        let Some(flow) = self
+            .evaluator()
+            .flow_of_session(slot)
+            .filter(|it| is_closed || !it.decision.may_use_session_reserve)
         else {
             return false;
         };

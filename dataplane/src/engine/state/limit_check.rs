@@ -43,7 +43,8 @@ impl<'a> LimitCheck<'a> {
             self.named_limit_hit(flow, true, now).filter(|hit| {
                 !self.may_displace_for_limit(flow, hit, now) || self.oldest_handshake_in_limit(flow).is_none()
             }),
-            table_hit.filter(|_| !self.has_finished_session(Shortage::Slots)),
+            table_hit
+                .filter(|_| !self.has_finished_session(Shortage::Slots) && !self.has_idle_session_for(flow)),
             // A real client answers the challenge, so any other limit matters more.
             tcp_limit.and_then(|limit| self.limits.syn_flood_hit(limit, flow, now)),
         ];
@@ -130,6 +131,27 @@ impl<'a> LimitCheck<'a> {
             }
         }
         None
+    }
+
+    /// Returns a hit if the flow must displace a session because its destination is over its share. A critical flow
+    /// uses the reserve instead, unless handshakes flood the table.
+    #[inline]
+    pub(super) fn binding_destination_hit(&self, flow: &NewFlow) -> Option<LimitHit> {
+        self.limits
+            .destination_share_hit(self.sessions, flow)
+            .filter(|_| !flow.decision.may_use_session_reserve || self.is_flooded_with_handshakes())
+    }
+
+    /// Returns true if the flow has no free slot, or should leave the reserve alone during a flood.
+    #[inline]
+    pub(super) fn needs_slot(&self, flow: &NewFlow) -> bool {
+        self.sessions.is_full() && self.is_flooded_with_handshakes()
+            || self.sessions.len() >= self.usable_slots(flow)
+    }
+
+    #[inline]
+    pub(super) fn is_at_handshake_limit(&self, flow: &NewFlow) -> bool {
+        flow.tuple.protocol == proto::TCP && self.limits.handshakes().len() >= self.sessions.handshakes_max()
     }
 
     /// Returns true if there are more handshakes than reserved slots.

@@ -31,6 +31,7 @@ pub(super) mod evaluate;
 pub(super) mod events;
 mod fastpath;
 mod finished;
+mod idle_displacement;
 mod limit_check;
 pub(super) mod multicast;
 mod nat;

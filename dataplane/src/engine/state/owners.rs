@@ -173,7 +173,7 @@ owner! {
 
 owner! {
     /// Finds the limit that a new flow reaches, and the sessions that it may displace (`limit_check`,
-    /// `finished`).
+    /// `finished`, `idle_displacement`).
     pub(in crate::engine) struct LimitCheck {
         reads {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
@@ -187,7 +187,7 @@ owner! {
 
 owner! {
     /// Admits new flows, displaces sessions for them, and owns `admission_state` (`admission`,
-    /// `displacement`).
+    /// `displacement`, `idle_displacement`).
     pub(in crate::engine) struct Admission {
         writes {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,

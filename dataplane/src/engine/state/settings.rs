@@ -165,12 +165,13 @@ impl SessionSettings<'_> {
         if is_shared {
             self.apply_replica_flags(slot, decision);
         }
-        let old: TimeoutClassId = self.sessions.cold_lines(slot).service_timeout_class;
         let new: TimeoutClassId = self.evaluator().multicast_timeout_class(
             &hot,
             &self.sessions.original_tuple(slot),
             decision.timeout_class,
         );
+        self.undo_lengthening(slot, new, now);
+        let old: TimeoutClassId = self.sessions.cold_lines(slot).service_timeout_class;
         let times = self.sessions.expiry_times();
         let is_shorter: bool = times.configured_timeout_ms(new) < times.configured_timeout_ms(old)
             || times.effective_timeout_ms(new) < times.effective_timeout_ms(old);
@@ -188,7 +189,27 @@ impl SessionSettings<'_> {
         // A peer's first report may only echo an old packet, and must not shorten the timeout.
         self.replication.set_timeout_pending(slot, !applies_now && new != old && (is_shared || !is_shorter));
         if applies_now && new != old {
+            if old != NO_TIMEOUT_CLASS {
+                self.sessions.note_lengthening(slot, self.activation.activated_at, now);
+            }
             self.set_service_timeout_class(slot, new);
+            self.update_timeout_class(slot);
+        }
+    }
+
+    /// Shortens a lengthened timeout to `wanted`, but not below that of the session's last packet.
+    fn undo_lengthening(&mut self, slot: SlotId, wanted: TimeoutClassId, now: Now) {
+        let Some(earlier) = self.sessions.class_before_lengthening(slot, now) else { return };
+        let [earlier_ms, wanted_ms, current_ms] =
+            [earlier, wanted, self.sessions.cold_lines(slot).service_timeout_class]
+                .map(|class| self.sessions.expiry_times().configured_timeout_ms(class));
+        let hot = self.sessions.hot(slot);
+        // A still shorter timeout is no rollback. It may be the mistake, and must end no connection at once.
+        let is_rollback = wanted_ms >= earlier_ms;
+        let would_end_connection =
+            hot.protocol == proto::TCP && hot.idle_ms(now.wrapping_ms_u32()) > earlier_ms;
+        if wanted_ms < current_ms && (is_rollback || !would_end_connection) {
+            self.set_service_timeout_class(slot, if is_rollback { wanted } else { earlier });
             self.update_timeout_class(slot);
         }
     }

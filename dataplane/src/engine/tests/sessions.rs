@@ -327,6 +327,32 @@ fn f7_changed_timeout_applies_from_next_packet() {
 }
 
 #[test]
+fn f7_idle_connection_returns_to_the_timeout_of_its_last_packet() {
+    // Each policy lasts 4 s. `None` is a packet.
+    for (steps, expected_s) in [
+        (&[Some(9000), Some(30)][..], 30),
+        (&[Some(900), Some(9000), Some(30)], 30),
+        (&[Some(900), Some(9000), Some(900)], 900),
+        (&[Some(9000), Some(5)], 30),
+        (&[Some(9000), None, Some(30)], 9000),
+        (&[[Some(9000); 8].as_slice(), &[Some(5)]].concat(), 9000),
+    ] {
+        let policy = |seconds| POLICY.replace("\"permit\"", &format!("\"permit\"\nsession_ttl = {seconds}"));
+        let mut lab = EngineLab::new(&policy(30), 1000);
+        lab.connect(4000, 80);
+        lab.wait_ms(100);
+        for step in steps {
+            match step {
+                Some(seconds) => lab.set_policy(&policy(*seconds)),
+                None => _ = lab.verdict(OUT, tcp(true, 4000, 80, ACK, 1001, 5001, 0)),
+            }
+            lab.wait_ms(4_000);
+        }
+        assert_eq!(lab.only_session().idle_timeout.unwrap().timeout_ms, Some(expected_s * 1000), "{steps:?}");
+    }
+}
+
+#[test]
 fn f6_never_expiring_sessions_are_capped() {
     // Fails if the cap is exceeded, or if an ended session still counts towards it.
     let mut lab = EngineLab::new(

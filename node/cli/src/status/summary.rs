@@ -115,6 +115,10 @@ fn cluster_lines(cluster: &ClusterStatus, status: &Status) -> Vec<LabelledLine> 
 fn dataplane_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> {
     let table = &status.table;
     let ageing = if status.ageing.aggressive { "AGGRESSIVE" } else { "normal" };
+    let displaced = match status.ageing.idle_sessions_displaced {
+        0 => String::new(),
+        count => format!(", {count} displaced while idle"),
+    };
     let mut lines = vec![
         labelled_line(
             "policy",
@@ -124,7 +128,7 @@ fn dataplane_lines(status: &Status, is_wide: bool) -> Vec<LabelledLine> {
         labelled_line(
             "sessions",
             format!(
-                "{} of {} ({:.1} %), {ageing} ageing",
+                "{} of {} ({:.1} %), {ageing} ageing{displaced}",
                 table.in_use, table.capacity, table.occupancy_percent
             ),
         ),

@@ -69,7 +69,7 @@ impl AgeingManager {
 
     /// Returns the ageing mode, with its start time and cause.
     pub(crate) fn status(&self) -> api::AgeingStatus {
-        self.lock_mode().status()
+        self.lock_mode().status(&self.core.workers)
     }
 
     /// Returns the table usage of this node and of all live forwarding peers, sorted by node number. Peer

@@ -41,13 +41,14 @@ pub(super) struct AgeingMode {
 }
 
 impl AgeingMode {
-    pub(super) fn status(&self) -> api::AgeingStatus {
+    pub(super) fn status(&self, workers: &NodeWorkers) -> api::AgeingStatus {
         api::AgeingStatus {
             epoch: self.epoch,
             aggressive: self.aggressive,
             decided_by: self.decided_by.name().to_owned(),
             cause: self.switch_reason.clone(),
             since: self.since_unix_ms.map(rfc3339_from_unix_ms),
+            idle_sessions_displaced: total_early_expiries(workers).displace_idle,
         }
     }
 }
@@ -152,11 +153,12 @@ fn record_ageing_decision(
     let transition = api::AgeingTransition {
         time: rfc3339_from_unix_ms(now_ms),
         node: core.name(),
-        ageing: mode.status(),
+        ageing: mode.status(&core.workers),
         reaped: api::ReapedCounts {
             by_early_ageout: reaped_in_epoch.early_ageout,
             by_early_idle_limit: reaped_in_epoch.early_cutoff,
             by_half_open_limit: reaped_in_epoch.half_open,
+            by_displace_idle: reaped_in_epoch.displace_idle,
         },
     };
     drop(mode);
@@ -184,6 +186,7 @@ fn log_transition(transition: &api::AgeingTransition) {
             early_ageout = reaped.by_early_ageout,
             early = reaped.by_early_idle_limit,
             half_open = reaped.by_half_open_limit,
+            displace_idle = reaped.by_displace_idle,
             "aggressive ageing stopped: {cause}"
         );
     }
@@ -201,6 +204,7 @@ fn early_expiry_delta(current: EarlyExpiryCounters, earlier: EarlyExpiryCounters
         early_ageout: current.early_ageout.saturating_sub(earlier.early_ageout),
         early_cutoff: current.early_cutoff.saturating_sub(earlier.early_cutoff),
         half_open: current.half_open.saturating_sub(earlier.half_open),
+        displace_idle: current.displace_idle.saturating_sub(earlier.displace_idle),
     }
 }
 

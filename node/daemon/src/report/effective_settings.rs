@@ -307,9 +307,15 @@ fn auth_group_settings(group: &AuthGroup) -> [(&'static str, String); 12] {
     ]
 }
 
-fn aging_settings(file: &PolicyFile) -> [(&'static str, String); 5] {
-    let AgingSettings { high_watermark, low_watermark, early_ageout_s, dwell_s, early_ageout_overrides } =
-        &file.aging;
+fn aging_settings(file: &PolicyFile) -> [(&'static str, String); 6] {
+    let AgingSettings {
+        high_watermark,
+        low_watermark,
+        early_ageout_s,
+        dwell_s,
+        early_ageout_overrides,
+        displace_idle,
+    } = &file.aging;
     let describe_entry = |e: &EarlyAgeout| {
         let scope = match e.scope {
             EarlyAgeoutScope::Application(a) => file.application_name(a).to_owned(),
@@ -325,6 +331,7 @@ fn aging_settings(file: &PolicyFile) -> [(&'static str, String); 5] {
         ("early_ageout", format!("{early_ageout_s} s")),
         ("dwell", format!("{dwell_s} s")),
         ("early", if early.is_empty() { "none".to_owned() } else { early }),
+        ("displace_idle", displace_idle.map_or("off".to_owned(), |it| it.to_string())),
     ]
 }
 

@@ -86,7 +86,8 @@ metrics_by_topic! {
         /// Sessions that were removed before their normal timeout. The cause is `early_ageout` if aggressive
         /// ageing shortened the timeout by `aging.early_ageout`, or `early` if an `aging.early` entry (per
         /// application or protocol) applied. The cause `half_open` counts incomplete TCP handshakes that were
-        /// displaced, for lack of slots or at `limits.half_open_percent`.
+        /// displaced, for lack of slots or at `limits.half_open_percent`. The cause `displace_idle` counts
+        /// idle established sessions that new flows displaced.
         sessions_reaped_total(worker, cause);
         /// Current number of sessions that have no timeout.
         sessions_never(worker);

@@ -434,6 +434,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             ("early_ageout", reaped.early_ageout),
             ("early", reaped.early_cutoff),
             ("half_open", reaped.half_open),
+            ("displace_idle", reaped.displace_idle),
         ] {
             let labels = [("worker", label.as_str()), ("cause", cause)];
             set_metric("sessions_reaped_total", &labels, count as f64);

@@ -21,6 +21,10 @@ crate::table_keys! {
         "dwell": Integer(0, 60), Literal("2"), format 1;
         /// Overrides `early_ageout` for up to 16 applications or protocols.
         "early": List(&Table(&EARLY_AGEOUT_ENTRY_KEYS)), Optional, format 1;
+        /// During aggressive ageing, a new flow that finds no room [displaces an established
+        /// session](../operating/full-tables.md#idle-sessions) that has been idle for this time, or for this
+        /// share of its timeout. A plain number means seconds.
+        "displace_idle": Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#), Implied("off"), format 11;
     }
 
     /// Each entry in the `early` list needs a `cutoff`. It also needs exactly one key that selects sessions:

@@ -14,6 +14,9 @@ use crate::session::record::SessionId;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 
+/// The slot in an idle query about a session that has been displaced.
+const DISPLACED: SlotId = SlotId(u32::MAX);
+
 impl ShardState {
     /// Suspends or resumes ageing and idle queries. A node that was paused must apply its backlog of peer
     /// records before it ages any session.
@@ -118,10 +121,12 @@ impl ShardState {
         }
     }
 
-    /// Takes up to `max` queued idle queries and appends to `out` those whose session is still past its
-    /// timeout. The caller must send each query to every peer and then call `complete_idle_query`.
+    /// Takes up to `max` queued idle queries and appends to `out` those whose session is displaced or
+    /// still past its timeout. The caller must send each query to every peer and then call `complete_idle_query`.
     pub fn take_idle_queries(&mut self, max: usize, out: &mut Vec<(SlotId, IdleQuery)>) {
-        self.replication.take_idle_queries(&mut self.sessions, max, out, self.clock);
+        let before = out.len();
+        out.extend(self.reset_queue.held.take_queries(max).map(|query| (DISPLACED, query)));
+        self.replication.take_idle_queries(&mut self.sessions, max - (out.len() - before), out, self.clock);
     }
 
     /// Answers a peer's idle query through the change log. Logs the session if this node knows of a more
@@ -153,6 +158,9 @@ impl ShardState {
     /// it is still expired and this node still owns it.
     pub fn complete_idle_query(&mut self, slot: SlotId, id: SessionId, is_answered_by_all: bool, now: Now) {
         self.clock = now;
+        if slot == DISPLACED {
+            return self.ending().release_held_resets(id, is_answered_by_all);
+        }
         let is_in_use = self.sessions.hot_lines().get(slot.0 as usize).is_some_and(|hot| hot.in_use());
         if !is_in_use || self.sessions.cold_lines(slot).id() != id {
             return;

@@ -250,7 +250,7 @@ impl ReplicaApplier<'_> {
                 cold.tracking_by_direction[Direction::Reply].tcp_tracking_flags & replied != replied;
             cold.tracking_by_direction[Direction::Reply].tcp_tracking_flags |= replied;
             if has_local_state_changed && self.sessions.hot(slot).connection_state == State::OneWay as u8 {
-                self.sessions.hot_mut(slot).connection_state = State::Replied as u8;
+                self.sessions.set_flow_state(slot, State::Replied);
                 self.settings().update_timeout_class(slot);
             }
             return DirectionStateMergeResult { has_local_state_changed, has_inferred_tcp_flags: false };
@@ -352,8 +352,7 @@ impl ReplicaApplier<'_> {
         };
         let last_seen_ms = remote_last_seen_ms(record.idle_ms, now);
         let state = if origin.tuple.protocol == proto::TCP { tcp::derive_state(0, 0) } else { State::OneWay };
-        let hot = self.sessions.init_slot(slot, is_key_forward, cold);
-        hot.connection_state = state as u8;
+        let hot = self.sessions.init_slot(slot, is_key_forward, state, cold);
         hot.ingress_zones = origin.ingress_zones;
         hot.last_seen_ms = last_seen_ms;
         hot.egress_ids = [crate::route::EgressId::UNRESOLVED.0; 2];

@@ -31,6 +31,8 @@ impl ReplicaApplier<'_> {
                         .effective_timeout_ms(self.sessions.hot(slot).timeout_class)
             }
             DeletionClaim::Displacement => !self.ownership().is_single_exchange(slot),
+            // Only a later packet refutes this claim, as it refutes any expiry.
+            DeletionClaim::IdleDisplacement => false,
             DeletionClaim::UplinkLoss => {
                 self.path_follower().update_path_loss(slot, true).is_none()
                     && (deletion.tuple.protocol == proto::TCP
@@ -76,9 +78,12 @@ impl ReplicaApplier<'_> {
             {
                 true
             }
-            Some(DeletionClaim::UnconfirmedExpiry | DeletionClaim::Displacement) | None => {
-                deletion.reason == EndReason::Aged && self.overrides_expiry(received, deletion)
-            }
+            Some(
+                DeletionClaim::UnconfirmedExpiry
+                | DeletionClaim::Displacement
+                | DeletionClaim::IdleDisplacement,
+            )
+            | None => deletion.reason == EndReason::Aged && self.overrides_expiry(received, deletion),
         }
     }
 

@@ -3,8 +3,8 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{
-    ApplyOutcome, PeerIndex, PeerRecordRefusal, is_permanently_replaceable, is_session_replaceable,
-    replicated_directions,
+    ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, PeerRecordRefusal, is_permanently_replaceable,
+    is_session_replaceable, replicated_directions,
 };
 use crate::engine::state::owners::ReplicaApplier;
 use crate::injected_bug::{InjectedBug, is_injected};
@@ -136,8 +136,15 @@ impl ReplicaApplier<'_> {
         let has_completed: bool = deletion.tuple.protocol == proto::TCP
             && tcp::is_established_since(deletion.tcp_tracking_flags, local_flags)
             && !self.sessions.is_past_timeout(slot, self.clock);
+        // The nodes never agree exactly on a long idle time. A refusal must be clear enough to override every tombstone.
+        let margin_ms = if deletion.claim == Some(DeletionClaim::IdleDisplacement) {
+            2 * NETWORK_DELAY_MARGIN_MS
+        } else {
+            0
+        };
+        let idle_ms = deletion.idle_ms.saturating_sub(margin_ms);
         if (has_completed
-            || self.replication.knows_newer_packet(self.sessions, slot, Some(peer), deletion.idle_ms, now))
+            || self.replication.knows_newer_packet(self.sessions, slot, Some(peer), idle_ms, now))
             && !is_injected(InjectedBug::StaleExpiryAccepted)
         {
             self.counters.replication.expiries_refused += 1;
@@ -153,18 +160,21 @@ impl ReplicaApplier<'_> {
             && deletion.idle_ms > self.sessions.expiry_times().effective_timeout_ms(class);
         if owner != Some(sender)
             && !is_expired_for_both
-            && deletion.claim != Some(DeletionClaim::Displacement)
+            && !matches!(deletion.claim, Some(DeletionClaim::Displacement | DeletionClaim::IdleDisplacement))
         {
             return ApplyOutcome::Refused(PeerRecordRefusal::NotOwner);
-        }
-        // A node that was isolated has sent no resets.
-        if deletion.claim == Some(DeletionClaim::UnconfirmedExpiry) {
-            self.ending().queue_resets(slot, EndReason::Aged, false);
         }
         self.accept_deletion(peer, slot, deletion)
     }
 
     fn accept_deletion(&mut self, peer: PeerIndex, slot: SlotId, deletion: &DeletionRecord) -> ApplyOutcome {
+        // The sender may be unable to reach the hosts. A node that displaces sessions is forwarding, so it can.
+        if self.reset_queue.is_node_active
+            && matches!(deletion.reason, EndReason::Aged | EndReason::Cleared)
+            && deletion.claim != Some(DeletionClaim::IdleDisplacement)
+        {
+            self.ending().queue_resets(slot, deletion.reason, false);
+        }
         self.replication.add_tombstone(deletion, Some(peer), self.clock);
         self.ending().remove_local(slot);
         ApplyOutcome::Merged

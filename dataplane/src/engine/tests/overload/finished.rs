@@ -83,8 +83,11 @@ fn protected_udp_sessions_are_spared() {
 
 #[test]
 fn only_silent_reset_connections_are_displaced() {
-    for tables in ["", FAIR_SHARE_OFF, SOURCE_NAT] {
-        let mut lab = small_lab(&policy_with(tables));
+    let critical = "critical = true";
+    for (tables, keys) in
+        [("", ""), (FAIR_SHARE_OFF, ""), (SOURCE_NAT, ""), ("", critical), (SOURCE_NAT, critical)]
+    {
+        let mut lab = small_lab(&add_keys(&policy_with(tables), "other", keys));
         for flow in (0..600).map(connection) {
             lab.wait_ms(10);
             assert_eq!(lab.open_flow(&flow), Ok(()), "{tables}");

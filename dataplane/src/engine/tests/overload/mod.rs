@@ -6,6 +6,7 @@ mod direction;
 mod displacement;
 mod fair_share;
 mod finished;
+mod idle;
 mod lost_state;
 mod named_limits;
 mod nat_port_share;

@@ -170,6 +170,22 @@ fn active_node_resets_what_expired_on_isolated_peer() {
 }
 
 #[test]
+fn active_node_resets_what_the_former_one_ends() {
+    for is_cleared in [false, true] {
+        let mut c = pair_with_groups(1);
+        connect(c.node(1), 0);
+        c.wait_ms(2_000);
+        activate_groups(c.node(2), 1, true);
+        c.wait_ms(2_000);
+        if is_cleared {
+            clear_all(c.node(1));
+        }
+        c.wait_ms(if is_cleared { 100 } else { 8_000 });
+        assert_eq!(drain_resets(c.node(2), 0), EXPECTED_RESETS);
+    }
+}
+
+#[test]
 fn unreplicated_connection_is_reset_unless_peer_can_pick_it_up() {
     for (syn_check, expected) in [(true, &EXPECTED_RESETS[..]), (false, &[])] {
         let policy = short_policy().replace("tcp_rst", "sync = false\ntcp_rst");

@@ -1,0 +1,118 @@
+//! Lets new flows displace idle established sessions (`docs/internals/overload.md#idle-sessions`).
+
+use crate::engine::limits::{NewFlow, SESSIONS_PER_FREE_SLOT_FOR_GROUP, Shortage};
+use crate::engine::state::owners::{Admission, LimitCheck};
+use crate::session::State;
+use crate::session::record::cold_flag;
+use crate::table::{HotLine, SlotId};
+
+/// Handshakes and unanswered flows are a flood from this share of the sessions.
+const FLOOD_PERCENT: u64 = 5;
+/// A source with this share of the table displaces no idle session.
+const SOURCE_PERCENT_MAX: u64 = 10;
+
+impl Admission<'_> {
+    /// Displaces a finished or idle session if the flow needs room and is entitled to it. Returns true if it did.
+    #[cold]
+    pub(super) fn displace_unused_sessions(&mut self, flow: &NewFlow) -> bool {
+        let check = self.limit_check();
+        let needs_room = || {
+            check.needs_slot(flow)
+                || check.limits.source_share_hit(check.sessions, flow).is_some()
+                || check.binding_destination_hit(flow).is_some()
+        };
+        if !(check.may_displace_idle(flow) && needs_room() && self.displace_unused_session()) {
+            return false;
+        }
+        // Two nodes can displace the same session. Their new flows would otherwise fill the reserve over time.
+        if self.sessions.len() >= self.limit_check().usable_slots(flow) && !self.limit_check().is_flooded() {
+            self.displace_unused_session();
+        }
+        true
+    }
+
+    fn displace_unused_session(&mut self) -> bool {
+        if self.displace_finished_session(Shortage::Slots) {
+            return true;
+        }
+        let mut search = std::mem::take(&mut self.admission_state.idle_search);
+        let found = search.find(
+            Shortage::Slots,
+            self.sessions,
+            self.clock,
+            |_, hot| self.limit_check().looks_idle(hot).then_some(false),
+            |slot| self.limit_check().is_displaceable_when_idle(slot),
+        );
+        self.admission_state.idle_search = search;
+        let Some(slot) =
+            found.filter(|_| !self.replication.is_enabled() || self.sweep_cursor.take_deletion_token())
+        else {
+            return false;
+        };
+        self.sessions.count_at_idle_displacement =
+            self.sessions.count_at_idle_displacement.max(self.sessions.len());
+        self.ending().displace_idle(slot);
+        true
+    }
+}
+
+impl LimitCheck<'_> {
+    /// Returns true if the flow could displace an idle session. Changes nothing.
+    pub(super) fn has_idle_session_for(&self, flow: &NewFlow) -> bool {
+        self.sessions.expiry_times().is_displacing_idle()
+            && self.may_displace_idle(flow)
+            && self.slots_for_prediction().any(|slot| self.is_displaceable_when_idle(slot))
+    }
+
+    fn may_displace_idle(&self, flow: &NewFlow) -> bool {
+        let node_capacity = u64::from(self.sessions.capacity()) * u64::from(self.config.shard_count);
+        let is_modest = |sessions: u32| u64::from(sessions) * 100 < node_capacity * SOURCE_PERCENT_MAX;
+        !self.is_flooded()
+            && !self.is_at_handshake_limit(flow)
+            && self.ownership().is_in_sync()
+            && self.limits.sessions_of_source(flow).is_some_and(is_modest)
+    }
+
+    /// Returns true if one more handshake or unanswered flow would make a flood.
+    fn is_flooded(&self) -> bool {
+        let count = self.sessions.len();
+        // Fair share keeps free some of the slots that a flood has taken. The flood must not take others instead.
+        let vacated = self
+            .sessions
+            .count_at_idle_displacement
+            .saturating_sub(count)
+            .min(count / SESSIONS_PER_FREE_SLOT_FOR_GROUP);
+        let taken = self.limits.handshakes().len() + self.sessions.unanswered_count() + vacated;
+        u64::from(taken + 1) * 100 > u64::from(count) * FLOOD_PERCENT
+    }
+
+    #[inline]
+    fn looks_idle(&self, hot: &HotLine) -> bool {
+        let idle_ms = u64::from(hot.idle_ms(self.clock.wrapping_ms_u32()));
+        hot.in_use()
+            && matches!(
+                State::from_u8(hot.connection_state),
+                State::Established | State::HalfClosed | State::Replied
+            )
+            && self
+                .sessions
+                .expiry_times()
+                .displaceable_after_ms(hot.timeout_class)
+                .is_some_and(|ms| idle_ms > ms)
+    }
+
+    fn is_displaceable_when_idle(&self, slot: SlotId) -> bool {
+        if !self.looks_idle(self.sessions.hot(slot)) {
+            return false;
+        }
+        let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
+        // The session may not have its rule's timeout yet, or may have the fallback for `never`.
+        let is_spared = |flow: NewFlow| {
+            flow.decision.may_use_session_reserve
+                || self.sessions.expiry_times().displaceable_after_ms(flow.decision.timeout_class).is_none()
+        };
+        self.looks_idle(&hot)
+            && cold.flags & (cold_flag::FULL_CONE | cold_flag::MULTICAST) == 0
+            && !self.evaluator().flow_of_session(slot).is_none_or(is_spared)
+    }
+}
