@@ -1,14 +1,13 @@
 //! Stops and starts all nodes in a random order and overlap, on links that need seconds for the session table.
 
 use super::oracle::SessionViolation;
-use super::restart_hosts::{RestartHosts, SAVED_CONNECTIONS};
+use super::restart_hosts::{RestartHosts, SAVED_CONNECTIONS, STEP_MS};
 use super::world::SessionWorld;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::PeerNameTable;
 use tidegate_sync::replication::coordinator::{PeerAtSave, RestoreDecision, RestoreState};
 use tidegate_sync::replication::saved_sessions::{SavedSessions, SessionFileWriter};
 
-pub(super) const STEP_MS: u64 = 10;
 /// The size of an established TCP session on the wire.
 const SESSION_BYTES: u64 = 130;
 const TRANSFER_MAX_MS: u64 = 8_000;

@@ -5,11 +5,11 @@ use super::flows::FlowKind;
 use super::frame::{ACK, SYN};
 use super::numbered_connections::FIRST_CLIENT_PORT;
 use super::oracle::SessionViolation;
-use super::restart::STEP_MS;
 use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::engine::PortFilter;
 
+pub(super) const STEP_MS: u64 = 10;
 /// The connections below this number exist before the restart.
 pub(super) const SAVED_CONNECTIONS: usize = 3_000;
 /// Only one in this many sends throughout, because a packet makes its session overtake the others.

@@ -40,8 +40,8 @@ mod tests;
 
 pub use command::{CoordinatorCommand, CoordinatorEvent};
 pub use handover::RestoreState;
-pub use restart::{Departure, DepartureOutcome, PeerAtSave, RestoreDecision, UptimeReport};
-pub use status::{CoordinatorPeerStatus, CoordinatorStatus};
+pub use restart::{Departure, DepartureOutcome, PeerAtSave, RestoreDecision};
+pub use status::{CoordinatorPeerStatus, CoordinatorStatus, UptimeReport};
 pub use sync_state::{SessionSyncState, SyncWaitReason};
 
 use super::failure_detector::{DetectorConfig, FailureDetector};

@@ -1,7 +1,8 @@
 //! Decides whether a member saves its sessions when it stops, and whether it restores them when it starts
 //! (`docs/internals/replication-exchange.md#saved-sessions`).
 
-use super::{CoordinatorStatus, ReplicationCoordinator};
+use super::sync_state::MEMBER_WAIT_MIN_MS;
+use super::{CoordinatorStatus, ReplicationCoordinator, UptimeReport};
 use crate::live_peer::LivePeer;
 use crate::replication::heartbeat::Heartbeat;
 use serde::{Deserialize, Serialize};
@@ -10,8 +11,6 @@ use tidegate_dataplane::time::Now;
 
 /// A peer that has run for longer than this did not start together with this node.
 const PEER_UPTIME_MAX_MS: u64 = 120_000;
-/// A node that reaches no peer is in its first sync for at least this long.
-pub(super) const MEMBER_WAIT_MIN_MS: u64 = 3_000;
 
 /// What a node knew about a peer when it saved its sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -141,14 +140,6 @@ pub enum RestoreDecision {
     Discard {
         node: u16,
     },
-}
-
-/// The uptime that an incarnation of a peer reported on its first link.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct UptimeReport {
-    incarnation: u32,
-    uptime_ms: u64,
-    received_at: Now,
 }
 
 impl UptimeReport {

@@ -1,6 +1,6 @@
 //! Status reporting for the coordinator.
 
-use super::{ReplicationCoordinator, SessionSyncState, SyncWaitReason, UptimeReport};
+use super::{ReplicationCoordinator, SessionSyncState, SyncWaitReason};
 use crate::replication::failure_detector::{PeerAdvertisedState, PeerHeartbeatState};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
@@ -61,6 +61,14 @@ pub struct CoordinatorPeerStatus {
     pub last_heartbeat_age_ms: Option<u64>,
     /// `None` until the peer has connected.
     pub uptime_report: Option<UptimeReport>,
+}
+
+/// The uptime that an incarnation of a peer reported on its first link.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct UptimeReport {
+    pub(super) incarnation: u32,
+    pub(super) uptime_ms: u64,
+    pub(super) received_at: Now,
 }
 
 impl ReplicationCoordinator {

@@ -7,6 +7,8 @@ use crate::replication::heartbeat::Heartbeat;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
+/// A node that reaches no peer is in its first sync for at least this long.
+pub(super) const MEMBER_WAIT_MIN_MS: u64 = 3_000;
 /// The longest wait before a node that is out of sync repeats its request for a resync.
 const RESYNC_REQUEST_WAIT_MAX_MS: u64 = 120_000;
 
@@ -48,7 +50,7 @@ impl SyncWaitReason {
 impl ReplicationCoordinator {
     /// Returns how long to wait for unreachable members: ten detection times, but at least 3 s.
     pub fn missing_member_timeout_ms(&self) -> u64 {
-        (10 * u64::from(self.failure_detector.timers().detection_ms)).max(super::restart::MEMBER_WAIT_MIN_MS)
+        (10 * u64::from(self.failure_detector.timers().detection_ms)).max(MEMBER_WAIT_MIN_MS)
     }
 
     /// Returns true if this node is not, or no longer, waiting for unreachable members to appear.
