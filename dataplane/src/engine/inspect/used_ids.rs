@@ -22,7 +22,7 @@ impl Inspector<'_> {
             found.mark_used(PolicyObjectIdKind::Application, cold.application.0.into());
             found.mark_used(PolicyObjectIdKind::TimeoutClass, hot.timeout_class.0.into());
             found.mark_used(PolicyObjectIdKind::TimeoutClass, cold.service_timeout_class.0.into());
-            if let Some(class) = self.sessions.remembered_class(slot) {
+            for class in self.sessions.remembered_classes(slot).into_iter().flatten() {
                 found.mark_used(PolicyObjectIdKind::TimeoutClass, class.0.into());
             }
         }

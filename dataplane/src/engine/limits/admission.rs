@@ -17,6 +17,10 @@ pub(in crate::engine) struct AdmissionState {
     pub(in crate::engine) candidate_searches: CandidateSearches,
     /// Has its own budget, which a fruitless search for finished sessions cannot use up.
     pub(in crate::engine) idle_search: CandidateSearches,
+    /// The highest session count at a recent displacement of an idle session, and when it is forgotten.
+    pub(in crate::engine) peak_count_until: (u32, Now),
+    /// Until this time, what looks like a flood may be a burst of real clients.
+    pub(in crate::engine) burst_until: Now,
 }
 
 impl AdmissionState {
@@ -26,6 +30,8 @@ impl AdmissionState {
             last_displacement_at: None,
             candidate_searches: CandidateSearches::new(capacity, SAMPLED_SHORTAGES),
             idle_search: CandidateSearches::new(capacity, 1),
+            peak_count_until: (0, Now(0)),
+            burst_until: Now(0),
         }
     }
 

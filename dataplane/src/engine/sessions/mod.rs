@@ -75,11 +75,9 @@ pub(in crate::engine) struct Sessions {
     /// One bit per slot. Empty until a session is restored.
     dormant_bitmap: Vec<u64>,
     /// One entry per slot. Empty until a policy lengthens a timeout.
-    lengthened_timeouts: Vec<u64>,
+    lengthened_timeouts: Vec<lengthened::Lengthening>,
     /// Number of sessions in the state `OneWay`.
     unanswered_count: u32,
-    /// The highest session count at which an idle session was displaced since aggressive ageing began.
-    pub(in crate::engine) count_at_idle_displacement: u32,
 }
 
 impl Deref for Sessions {
@@ -100,7 +98,6 @@ impl Sessions {
             dormant_bitmap: Vec::new(),
             lengthened_timeouts: Vec::new(),
             unanswered_count: 0,
-            count_at_idle_displacement: 0,
             expiry_times: ExpiryTimes::default(),
             fastpath_shard: FastPathShard::default(),
             session_counts_by_creator: OriginSessionCounts::default(),
@@ -146,9 +143,6 @@ impl Sessions {
 
     pub(in crate::engine) fn set_pressure(&mut self, pressure: TablePressure) {
         self.table_pressure = pressure;
-        if !pressure.aggressive_ageing {
-            self.count_at_idle_displacement = 0;
-        }
         let capacity = self.table.capacity();
         let percent_of_capacity = |percent: u32| (u64::from(capacity) * u64::from(percent) / 100) as u32;
         self.unreserved_slots =

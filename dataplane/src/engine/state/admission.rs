@@ -53,7 +53,7 @@ impl Admission<'_> {
     /// admitted whatever its share, because it leaves the other hosts as many free slots as before.
     #[inline]
     fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
-        if self.sessions.expiry_times().is_displacing_idle() && self.displace_unused_sessions(flow) {
+        if self.sessions.expiry_times().is_displacing_idle() && self.displace_unused_sessions(flow)? {
             return Ok(());
         }
         let (is_critical, sessions_before): (bool, u32) =

@@ -179,6 +179,7 @@ owner! {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
             policy: Option<Arc<Policy>>, activation: Activation, routes: RouteSnapshot,
             cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
+            admission_state: AdmissionState,
         }
         copies { clock: Now }
     }

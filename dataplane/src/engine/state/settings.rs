@@ -197,19 +197,20 @@ impl SessionSettings<'_> {
         }
     }
 
-    /// Shortens a lengthened timeout to `wanted`, but not below that of the session's last packet.
+    /// Shortens a lengthened timeout if the policy has returned to an earlier one. Any other shorter timeout may be the
+    /// mistake, and so may an unconfirmed revision.
     fn undo_lengthening(&mut self, slot: SlotId, wanted: TimeoutClassId, now: Now) {
-        let Some(earlier) = self.sessions.class_before_lengthening(slot, now) else { return };
-        let [earlier_ms, wanted_ms, current_ms] =
-            [earlier, wanted, self.sessions.cold_lines(slot).service_timeout_class]
-                .map(|class| self.sessions.expiry_times().configured_timeout_ms(class));
-        let hot = self.sessions.hot(slot);
-        // A still shorter timeout is no rollback. It may be the mistake, and must end no connection at once.
-        let is_rollback = wanted_ms >= earlier_ms;
-        let would_end_connection =
-            hot.protocol == proto::TCP && hot.idle_ms(now.wrapping_ms_u32()) > earlier_ms;
-        if wanted_ms < current_ms && (is_rollback || !would_end_connection) {
-            self.set_service_timeout_class(slot, if is_rollback { wanted } else { earlier });
+        let Some(earlier) = self.sessions.classes_before_lengthening(slot, now) else { return };
+        let timeout_ms = |class: TimeoutClassId| self.sessions.expiry_times().configured_timeout_ms(class);
+        // A finished query has no connection to lose, and no next packet that would correct its timeout.
+        let may_shorten = earlier.map(timeout_ms).contains(&timeout_ms(wanted))
+            || self.ownership().is_single_exchange(slot);
+        let class = std::cmp::max_by_key(earlier[0], wanted, |it| timeout_ms(*it));
+        if may_shorten
+            && !self.activation.is_unconfirmed
+            && timeout_ms(class) < timeout_ms(self.sessions.cold_lines(slot).service_timeout_class)
+        {
+            self.set_service_timeout_class(slot, class);
             self.update_timeout_class(slot);
         }
     }

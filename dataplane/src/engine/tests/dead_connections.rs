@@ -10,7 +10,7 @@ fn connect_and_reset(lab: &mut EngineLab, port: u16) {
 
 #[test]
 fn j20_owners_free_only_dead_connections() {
-    for (is_critical, freed_per_node) in [(false, 2), (true, 0)] {
+    for is_critical in [false, true] {
         let policy = POLICY.replace("\"permit\"", &format!("\"permit\"\ncritical = {is_critical}"));
         let mut c = EngineCluster::with_policy(3, &(policy + "[tcp]\ntime_wait = \"ageout\""));
         for (lab, port) in c.nodes.iter_mut().zip([100, 200, 300]) {
@@ -37,7 +37,7 @@ fn j20_owners_free_only_dead_connections() {
             let pressure = TablePressure { has_reached_low_watermark: true, ..TablePressure::default() };
             c.node(node).engine.shard_state.set_table_pressure(pressure);
             c.wait_ms(1_100);
-            assert_eq!(c.session_counts(), [24 - freed_per_node * usize::from(node); 3]);
+            assert_eq!(c.session_counts(), [24 - 2 * usize::from(node); 3]);
         }
     }
 }

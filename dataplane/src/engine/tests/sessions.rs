@@ -333,9 +333,9 @@ fn f7_idle_connection_returns_to_the_timeout_of_its_last_packet() {
         (&[Some(9000), Some(30)][..], 30),
         (&[Some(900), Some(9000), Some(30)], 30),
         (&[Some(900), Some(9000), Some(900)], 900),
-        (&[Some(9000), Some(5)], 30),
+        (&[Some(9000), Some(5)], 9000),
         (&[Some(9000), None, Some(30)], 9000),
-        (&[[Some(9000); 8].as_slice(), &[Some(5)]].concat(), 9000),
+        (&[Some(9000), Some(900)], 9000),
     ] {
         let policy = |seconds| POLICY.replace("\"permit\"", &format!("\"permit\"\nsession_ttl = {seconds}"));
         let mut lab = EngineLab::new(&policy(30), 1000);

@@ -88,6 +88,18 @@ fn declared_sessions_are_spared_and_named_limits_hold() {
 }
 
 #[test]
+fn burst_keeps_its_handshakes_but_flood_does_not() {
+    let mut lab = idle_table(&policy(""));
+    let admitted: Vec<_> = (2000..2200).map(connection).filter(|it| lab.start_flow(it).is_ok()).collect();
+    assert!(admitted.len() == 49 && admitted.iter().all(|it| lab.complete_flow(it, it)));
+    for number in 0..2_000 {
+        lab.wait_ms(1);
+        let _ = lab.start_flow(&flood_flow(WEB_SERVER, number));
+        assert!(number < 1_900 || lab.open_flow(&connection(1000 + number)).is_ok());
+    }
+}
+
+#[test]
 fn one_source_stops_at_a_tenth() {
     for tables in ["", FAIR_SHARE_OFF] {
         let mut lab = idle_table(&policy(tables));
