@@ -23,6 +23,8 @@ use tidegate_rules::timeouts::TIMEOUT_S_MAX;
 /// Tolerance when comparing ages between nodes. A record can be queued in transit, and the ages in it do not
 /// advance meanwhile.
 const RECORD_AGE_TOLERANCE_MS: u64 = 10_000;
+/// The longest time that a record is assumed to wait behind a resync.
+const RECORD_DELAY_MAX_MS: u64 = 120_000;
 /// Upper bound for the lifetime of a session: ten years, longer than any node's uptime.
 const MAX_SESSION_AGE_MS: u64 = 10 * 365 * 86_400_000;
 /// Upper bound for a session's average packet rate: 100 million packets per second.
@@ -211,8 +213,7 @@ impl RecordValidator {
 
     /// Checks a session's age against the uptime of the node that created it, if that is the sender or this
     /// node. A session from the current incarnation cannot be older than the uptime, and a session from an
-    /// earlier incarnation cannot be younger than the uptime when the link came up. The record may have waited for many
-    /// seconds on a slow link.
+    /// earlier incarnation cannot be younger.
     fn check_age_against_uptime(&self, id: SessionId, created_age_ms: u64) -> Result<(), RejectReason> {
         let creator = NodeIncarnation { node: id.origin_node, incarnation: id.incarnation };
         let uptime_at_link_up_ms = if id.origin_node == self.sender.node {
@@ -223,12 +224,14 @@ impl RecordValidator {
             return Ok(());
         };
         let is_current_incarnation = creator == self.sender || creator == self.local_incarnation;
+        let uptime_ms = uptime_at_link_up_ms.saturating_add(self.now.ms_since(self.link_up_at));
         let is_plausible = if is_current_incarnation {
-            created_age_ms
-                <= uptime_at_link_up_ms
-                    .saturating_add(self.now.ms_since(self.link_up_at) + RECORD_AGE_TOLERANCE_MS)
+            created_age_ms <= uptime_ms.saturating_add(RECORD_AGE_TOLERANCE_MS)
         } else {
-            created_age_ms.saturating_add(RECORD_AGE_TOLERANCE_MS) >= uptime_at_link_up_ms
+            // On a slow link, a record may have waited since the link came up.
+            let delay_ms =
+                self.now.ms_since(self.link_up_at).clamp(RECORD_AGE_TOLERANCE_MS, RECORD_DELAY_MAX_MS);
+            created_age_ms.saturating_add(delay_ms) >= uptime_ms
         };
         if is_plausible { Ok(()) } else { Err(RejectReason::InvalidSessionId) }
     }
