@@ -32,6 +32,16 @@ fn uses_sync_network(member: LabMember<'_>) -> bool {
     peer(member)["address"].as_str().is_none_or(|it| it.starts_with("10.90."))
 }
 
+/// On a busy machine, the connection over the second network can be the first to succeed.
+fn move_link_to_sync_network(lab: &TestLab) {
+    lab.members().for_each(|it| filter(it, "iifname inside udp dport 7400 drop"));
+    wait_until("both nodes use the sync network", || {
+        lab.members().all(|it| peer(it)["address"].as_str().is_some_and(|it| it.starts_with("10.90.")))
+    });
+    wait_in_sync(lab);
+    lab.members().for_each(|it| filter(it, "accept"));
+}
+
 fn links_established(lab: &TestLab) -> usize {
     lab.member(1).log().unwrap().matches("the replication link to node 2 is up").count()
 }
@@ -43,6 +53,7 @@ fn replication_leaves_lossy_network() {
     let lab = start_synced_cluster("lossy-path", 2, |spec| {
         (spec.second_cluster_address, spec.routing) = (true, Routing::Asymmetric)
     });
+    move_link_to_sync_network(&lab);
     let (first, second) = (lab.member(1), lab.member(2));
     let links = links_established(&lab);
     filter(first, "iifname inside udp dport 7400 drop");
@@ -72,6 +83,7 @@ fn saturating_resync_keeps_its_link() {
         (spec.second_cluster_address, spec.capacity) = (true, 200_000);
         spec.policy = Some(format!("{DEFAULT_POLICY}[timeouts]\nudp = 3600\n"));
     });
+    move_link_to_sync_network(&lab);
     let (first, second) = (lab.member(1), lab.member(2));
     create_udp_sessions(&open_raw_endpoints_without_sessions(&lab), 20_000..20_001);
     wait_until("the sessions are replicated", || peer(first)["lag_entries"] == 0);
