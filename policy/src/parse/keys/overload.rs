@@ -24,7 +24,8 @@ crate::table_keys! {
         /// During aggressive ageing, a new flow that finds no room [displaces an established
         /// session](../operating/full-tables.md#idle-sessions) that has been idle for this time, or for this
         /// share of its timeout. A plain number means seconds.
-        "displace_idle": Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#), Implied("off"), format 11;
+        "displace_idle": AnyOf(&[Integer(1, 65_535), Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#)]),
+            Implied("off"), format 11;
     }
 
     /// Each entry in the `early` list needs a `cutoff`. It also needs exactly one key that selects sessions:
