@@ -25,7 +25,7 @@ counts! {
     peak_sessions: 50_000,
     /// Connections that were reopened with the same ports, and connections that a host reset.
     connections_reopened: 15_000,
-    connections_reset: 850,
+    connections_reset: 700,
     /// Connections that failed during faults.
     connections_failed: 1_000,
     /// Changes in how packets are routed to the nodes.

@@ -139,8 +139,9 @@ fn send(world: &mut SessionWorld, number: usize, from_client: bool, flags: u8) {
     let is_before_restart = world.net.bytes_per_s.is_none();
     let node = if is_before_restart {
         ready.get(number % world.machines.len())
-    } else if number >= SAVED_CONNECTIONS {
-        // As with ECMP, a repeated SYN takes the same path.
+    } else if number >= SAVED_CONNECTIONS && world.machines.len() == 2 {
+        // As with ECMP, a repeated SYN takes the same path. Only a pair promises that this works: a third node's
+        // sessions can fill the links of two ready ones (`failover.md`).
         ready.get((number + usize::from(from_client)) % ready.len().max(1))
     } else {
         world.rng.pick(&ready)
