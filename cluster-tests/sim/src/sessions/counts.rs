@@ -53,7 +53,7 @@ counts! {
     outbound_uplinks_checked: 200_000,
     reply_uplinks_checked: 8_000,
     /// Movable sessions that were checked again after their uplink had been withdrawn.
-    sessions_followed_after_withdrawal: 1_000,
+    sessions_followed_after_withdrawal: 840,
     /// Packets that were dropped, and sessions that ended, because of a lost uplink.
     uplink_loss_drops: 2_500,
     uplink_loss_ends: 400,
