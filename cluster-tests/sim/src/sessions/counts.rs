@@ -25,7 +25,7 @@ counts! {
     peak_sessions: 50_000,
     /// Connections that were reopened with the same ports, and connections that a host reset.
     connections_reopened: 15_000,
-    connections_reset: 700,
+    connections_reset: 850,
     /// Connections that failed during faults.
     connections_failed: 1_000,
     /// Changes in how packets are routed to the nodes.
@@ -53,7 +53,7 @@ counts! {
     outbound_uplinks_checked: 200_000,
     reply_uplinks_checked: 8_000,
     /// Movable sessions that were checked again after their uplink had been withdrawn.
-    sessions_followed_after_withdrawal: 840,
+    sessions_followed_after_withdrawal: 1_000,
     /// Packets that were dropped, and sessions that ended, because of a lost uplink.
     uplink_loss_drops: 2_500,
     uplink_loss_ends: 400,

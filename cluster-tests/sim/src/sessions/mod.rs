@@ -51,9 +51,9 @@ const CALM_PHASE_US: u64 = 5_000_000;
 const TRAFFIC_PAUSE_US: u64 = 300_000;
 /// One in this many seeds simulates a long resync instead of random faults.
 const SEEDS_PER_CATCH_UP: u64 = 37;
-/// One in this many restarts the whole cluster instead.
+/// One in this many also restarts a whole cluster.
 const SEEDS_PER_RESTART: u64 = 9;
-/// One in this many fills the tables with idle connections instead.
+/// One in this many also fills a cluster's tables with idle connections.
 const SEEDS_PER_IDLE_TABLE: u64 = 19;
 
 /// Runs the simulation for one seed.
@@ -68,11 +68,19 @@ pub fn run(seed: u64) -> Result<SeedRun<Counts>, FailedSeed> {
 /// and those of the flow that failed.
 pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
     let mut world = SessionWorld::new(seed, log_events);
-    let violation = catch_panic(|| match seed % SEEDS_PER_CATCH_UP {
-        0 => world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
-        _ if seed.is_multiple_of(SEEDS_PER_RESTART) => world.simulate_restart(restart::Safeguards::ALL),
-        _ if seed.is_multiple_of(SEEDS_PER_IDLE_TABLE) => world.simulate_idle_table(),
-        _ => world.simulate(),
+    let violation = catch_panic(|| {
+        match seed % SEEDS_PER_CATCH_UP {
+            0 => return world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
+            _ => world.simulate()?,
+        }
+        let scenario: fn(&mut SessionWorld) -> Result<(), SessionViolation> = match seed {
+            _ if seed.is_multiple_of(SEEDS_PER_RESTART) => |it| it.simulate_restart(restart::Safeguards::ALL),
+            _ if seed.is_multiple_of(SEEDS_PER_IDLE_TABLE) => SessionWorld::simulate_idle_table,
+            _ => return Ok(()),
+        };
+        let first = std::mem::replace(&mut world, SessionWorld::new(seed, log_events));
+        (world.counts, world.time.trace_hash) = (first.counts, first.time.trace_hash);
+        scenario(&mut world)
     })
     .err();
     let failed_flow = violation.as_ref().and_then(|f| f.flow);
