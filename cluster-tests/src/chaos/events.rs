@@ -87,6 +87,15 @@ impl EventContext<'_> {
                 self.wait_fault_duration(event)?;
                 lab.plug(member(role), segment.name())
             }
+            Fault::SilentStandbyPort(segment) => {
+                lab.set_silent(member(Role::Standby), segment.name(), true)?;
+                match event.duration {
+                    // The fault could be the active node's, so the pair still counts as redundant.
+                    FaultDuration::UntilTrafficRecovers => cluster.traffic.wait_for_progress(self.stop)?,
+                    FaultDuration::Ms(_) => self.wait_fault_duration(event)?,
+                }
+                lab.set_silent(member(Role::Standby), segment.name(), false)
+            }
             Fault::SyncLoss(direction, percent) => {
                 let change = LinkChange { loss_pct: Some(percent.into()), ..LinkChange::NO_CHANGE };
                 let number = |role| self.roles.member_number(role);

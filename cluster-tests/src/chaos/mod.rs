@@ -39,11 +39,13 @@ use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
 use cluster::ChaosCluster;
 use lists::ListChecks;
-use schedule::{Round, rounds};
+use schedule::{Fault, Round, rounds};
 
 /// Maximum traffic interruption for a single fault. This is the limit that drills use: four times the failure
 /// detection time of the lab's policy, plus one second.
 const MAX_TRAFFIC_GAP: Duration = Duration::from_secs(3);
+/// The same for a standby's silent port, which takes up to three seconds to notice.
+const MAX_SILENT_PORT_GAP: Duration = Duration::from_secs(5);
 
 /// In a soak, the primary provider fails and returns once in this many rounds.
 const ROUNDS_PER_PROVIDER_OUTAGE: u64 = 8;
@@ -78,7 +80,9 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         return ecmp::run(options, suite, stop);
     }
     let (mut reusable_cluster, mut violations, mut round_count) = (None, Vec::new(), 0);
-    for (number, round) in (1_u64..).zip(rounds(seed)).skip(options.first_round.saturating_sub(1)) {
+    for (number, round) in
+        (1_u64..).zip(rounds(seed, options.is_balanced)).skip(options.first_round.saturating_sub(1))
+    {
         if start.elapsed() >= options.duration {
             break;
         }
@@ -185,7 +189,8 @@ fn run_round(
     let ((gap, flow), machine_stall) = (cluster.traffic.longest_gap(), cluster.traffic.longest_stall());
     let failures = cluster.traffic.describe_failures();
     if let ([event], None) = (&round.events[..], round.follow_up) {
-        if gap > MAX_TRAFFIC_GAP + 3 * machine_stall {
+        let is_silent_port: bool = matches!(event.fault, Fault::SilentStandbyPort(_));
+        if gap > if is_silent_port { MAX_SILENT_PORT_GAP } else { MAX_TRAFFIC_GAP } + 3 * machine_stall {
             let message =
                 format!("{flow} stood still for {gap:.1?}, and this machine for {machine_stall:.1?} at most");
             return Err(check_failed(message));

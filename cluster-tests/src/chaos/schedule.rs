@@ -65,6 +65,8 @@ pub(super) enum Fault {
     Drain(Role),
     /// A cable is unplugged and later reconnected.
     Unplug(Role, Segment),
+    /// The standby's switch port keeps its carrier, but passes nothing. Only with `balance`.
+    SilentStandbyPort(Segment),
     /// The given percentage of frames between the two nodes is dropped on the sync network.
     SyncLoss(LossDirection, u8),
     /// `cluster switchover` to the standby.
@@ -101,7 +103,7 @@ pub(super) struct Round {
 
 impl Fault {
     /// Returns every possible fault and action.
-    fn all() -> Vec<Fault> {
+    fn all(is_balanced: bool) -> Vec<Fault> {
         use Role::{Active, Standby, Witness};
         let members = [Active, Standby, Witness];
         let nodes = [Active, Standby];
@@ -121,6 +123,12 @@ impl Fault {
                     .flat_map(|direction| [20, 40, 100].map(|percent| Fault::SyncLoss(*direction, percent))),
             )
             .chain([Fault::Switchover, Fault::ApplyPolicy])
+            .chain(
+                [Segment::Outside, Segment::Inside]
+                    .map(Fault::SilentStandbyPort)
+                    .into_iter()
+                    .filter(|_| is_balanced),
+            )
             .collect()
     }
 
@@ -132,6 +140,7 @@ impl Fault {
             | Fault::Restart(role)
             | Fault::Drain(role)
             | Fault::Unplug(role, _) => Some(role),
+            Fault::SilentStandbyPort(_) => Some(Role::Standby),
             Fault::SyncLoss(..) | Fault::Switchover | Fault::ApplyPolicy => None,
         }
     }
@@ -143,7 +152,7 @@ impl Fault {
             Fault::Kill(role) | Fault::Freeze(role) | Fault::Unplug(role, Segment::Sync) => {
                 role == Role::Active || is_asymmetric && role == Role::Standby
             }
-            Fault::SyncLoss(..) => is_asymmetric,
+            Fault::SyncLoss(..) | Fault::SilentStandbyPort(_) => is_asymmetric,
             _ => false,
         }
     }
@@ -171,9 +180,9 @@ impl Fault {
 
 /// Returns the endless sequence of rounds for `seed`: first each fault once on its own, in random order, and
 /// then mostly pairs of faults.
-pub(super) fn rounds(seed: u64) -> impl Iterator<Item = Round> {
+pub(super) fn rounds(seed: u64, is_balanced: bool) -> impl Iterator<Item = Round> {
     let mut rng = SeededRng::new(seed);
-    let all = Fault::all();
+    let all = Fault::all(is_balanced);
     let mut untried = all.clone();
     std::iter::from_fn(move || {
         if !untried.is_empty() {
@@ -232,6 +241,9 @@ impl fmt::Display for FaultEvent {
             Fault::Restart(role) => write!(f, "{role} is ended in order")?,
             Fault::Drain(role) => write!(f, "{role} is drained")?,
             Fault::Unplug(role, segment) => write!(f, "the {} cable of {role} is out", segment.name())?,
+            Fault::SilentStandbyPort(segment) => {
+                write!(f, "the {} port of the standby is silent", segment.name())?
+            }
             Fault::SyncLoss(LossDirection::Both, percent) => write!(f, "{percent} % loss between the nodes")?,
             Fault::SyncLoss(LossDirection::From(role), percent) => {
                 write!(f, "{percent} % loss from {role} to the other node")?;
@@ -268,7 +280,7 @@ mod tests {
     /// Fails if the schedule depends on anything but the seed, or ignores the seed.
     #[test]
     fn seed_determines_schedule() {
-        let first = |seed| rounds(seed).take(200).collect::<Vec<_>>();
+        let first = |seed| rounds(seed, true).take(200).collect::<Vec<_>>();
         assert_eq!(first(7), first(7));
         assert_ne!(first(7), first(8));
     }
@@ -276,8 +288,8 @@ mod tests {
     /// Fails if a short run can miss a kind of fault.
     #[test]
     fn every_fault_runs_once_before_repeats() {
-        let all = Fault::all();
-        let first_rounds: Vec<_> = rounds(3).take(all.len()).collect();
+        let all = Fault::all(true);
+        let first_rounds: Vec<_> = rounds(3, true).take(all.len()).collect();
         assert!(first_rounds.iter().all(|round| round.events.len() == 1));
         assert!(all.iter().all(|fault| first_rounds.iter().any(|round| round.events[0].fault == *fault)));
     }
@@ -286,7 +298,7 @@ mod tests {
     #[test]
     fn overlapping_faults_stay_within_guarantees() {
         let mut pairs = 0;
-        for round in (0..50).flat_map(|seed| rounds(seed).take(200)) {
+        for round in (0..50).flat_map(|seed| rounds(seed, true).take(200)) {
             let [a, b] = &round.events[..] else { continue };
             pairs += 1;
             let [a, b] = [a.fault, b.fault];

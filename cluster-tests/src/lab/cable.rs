@@ -19,6 +19,12 @@ impl Lab {
         self.segment(segment)?.ip(&format!("link set {} down", member.name())).map(drop)
     }
 
+    /// Sets whether a member's switch port passes nothing although it has carrier, as when its VLAN is missing.
+    pub fn set_silent(&self, member: LabMember<'_>, segment: &str, is_silent: bool) -> Result<(), LabError> {
+        let master: &str = if is_silent { "nomaster" } else { "master br0" };
+        self.segment(segment)?.ip(&format!("link set {} {master}", member.name())).map(drop)
+    }
+
     /// Reconnects a member to a segment.
     pub fn plug(&self, member: LabMember<'_>, segment: &str) -> Result<(), LabError> {
         self.segment(segment)?.ip(&format!("link set {} up", member.name())).map(drop)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tidegate_lab::harness::failure_timeout;
 use tidegate_lab::lab::link::LinkChange;
 use tidegate_lab::lab::{BALANCE_TOML, DEFAULT_POLICY, Lan, Routing, VIRTUAL_GROUP_TOML, assign_to_node};
-use tidegate_lab::sys::{Netns, StopFlag};
+use tidegate_lab::sys::{Netns, StopFlag, run_in};
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::cluster::{apply_policy_with_retry, short_or_soak, start_cluster};
@@ -14,7 +14,8 @@ use crate::common::gateway::{GatewayLab, STAFF_GROUP_TOML, WEB_SERVER_URL};
 use crate::common::ha_pair::make_active;
 use crate::common::replication::wait_in_sync;
 use crate::common::wireguard::{SERVER_IP, WireGuardLab, ping_once};
-use crate::common::{TestLab, WAIT_TIMEOUT, sleep, wait_until};
+use crate::common::{TestLab, WAIT_TIMEOUT, sleep, start_lab, wait_until};
+use crate::upgrade::release_binaries;
 
 const GATEWAYS: [&str; 2] = ["10.81.1.254", "fd81:1::254"];
 const OFFICE: &str = r#"
@@ -177,17 +178,95 @@ fn recall_is_as_fast_as_failover() {
     assert!(recall <= failover + failure_timeout() * 3 / 2, "{recall:?} against {failover:?}");
 }
 
-/// Fails if a standby that cannot reach its gateway keeps its hosts for more than the guide's "several seconds".
+fn wait_not_sharing(lab: &TestLab, reason: &str) {
+    for node in [1, 2] {
+        wait_until(&format!("node{node} says {reason:?}"), || {
+            lab.member(node).tidegate(&["status"]).unwrap().stdout.contains(reason)
+        });
+    }
+}
+
+/// Fails if a standby keeps its hosts behind a silent switch port, or one of the nodes does not name the port.
 #[lab_test(repeat_after_stall)]
-fn hosts_leave_standby_whose_gateway_is_silent() {
+fn hosts_leave_standby_whose_port_is_silent() {
     let lab = start("silent", 2);
+    move_to_standby(&lab, &lab.client());
+    let outage = outage(&lab, || lab.set_silent(lab.member(2), "inside", true).unwrap());
+    assert!(outage < Duration::from_secs(5), "the host was cut off for {outage:?}");
+    wait_not_sharing(&lab, "probes on interface inside");
+
+    lab.set_silent(lab.member(2), "inside", false).unwrap();
+    move_to_standby(&lab, &lab.client());
     for node in [1, 2] {
         lab.member(node).netns().ip(&format!("route replace default via {SERVER_IP}")).unwrap();
     }
+    let filter = format!(
+        "table arp mute {{ chain c {{ type filter hook input priority 0; arp saddr ip {SERVER_IP} drop; }}; }}"
+    );
+    let outage = self::outage(&lab, || {
+        assert!(run_in(Some(&lab.member(2).netns()), "nft", &[&filter]).unwrap().success);
+        wait_not_sharing(&lab, "cannot reach a gateway");
+    });
+    assert!(outage < Duration::from_secs(10), "a silent gateway cut the host off for {outage:?}");
+}
+
+#[lab_test(repeat_after_stall)]
+fn hosts_leave_standby_whose_replication_is_slow() {
+    let lab = start("slow", 2);
+    lab.heal_links().unwrap();
     move_to_standby(&lab, &lab.client());
-    let outage = outage(&lab, || drop(lab.segment("inside").unwrap().ip("link set node2 nomaster").unwrap()));
-    println!("the host was cut off for {outage:?}");
-    assert!(outage < Duration::from_secs(10), "the host was cut off for {outage:?}");
+    lab.change_link(1, 2, LinkChange { delay_ms: Some(110.0), ..LinkChange::NO_CHANGE }).unwrap();
+    wait_not_sharing(&lab, "replication is too slow");
+    assert!(uses_node(&lab, &lab.client(), GATEWAYS[0], 1));
+    lab.heal_links().unwrap();
+    move_to_standby(&lab, &lab.client());
+}
+
+/// Fails if the replies to the standby's probes keep it from inviting a silent host, or take that host back.
+fn assert_ipv6_only_port_is_shared(lab: &TestLab) {
+    let host = lab.client();
+    make_active(lab, 1);
+    let ipv6_only = |is_balanced: bool| {
+        let balance = if is_balanced { BALANCE_TOML } else { "" };
+        format!("{DEFAULT_POLICY}{}{balance}", VIRTUAL_GROUP_TOML.replace("\"10.81.1.254\", ", ""))
+    };
+    assert!(!ipv6_only(false).contains(GATEWAYS[0]));
+    apply_policy_with_retry(lab.member(1), &ipv6_only(false));
+    assign_to_node(&host, 2).unwrap();
+    wait_until("the host reaches the server", || ping_once(&host, &[&lab.plan().server.ipv6]));
+    apply_policy_with_retry(lab.member(1), &ipv6_only(true));
+    wait_until("the host stays on the standby", || {
+        (0..20).all(|_| {
+            sleep(Duration::from_millis(250));
+            uses_node(lab, &host, GATEWAYS[1], 2)
+        })
+    });
+    lab.set_silent(lab.member(2), "outside", true).unwrap();
+    wait_until("the host is recalled", || uses_node(lab, &host, GATEWAYS[1], 1));
+}
+
+#[lab_test(repeat_after_stall)]
+fn ipv6_only_port_is_shared() {
+    assert_ipv6_only_port_is_shared(&start("v6only", 2));
+}
+
+mod two_releases {
+    use super::*;
+
+    #[lab_test]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
+    fn ipv6_only_port_is_shared_beside_older_active_node() {
+        let lab = start_lab("v6mixed", |spec| {
+            (spec.nodes, spec.witness, spec.clustered) = (2, true, false);
+            (spec.routing, spec.policy) = (Routing::Virtual, Some(policy(false)));
+        });
+        lab.member(1).terminate().unwrap();
+        lab.member(1).spawn_binary(release_binaries()[0].clone()).unwrap();
+        lab.member(1).wait_alive(&StopFlag::default()).unwrap();
+        lab.form_cluster(&StopFlag::default(), |_| ()).unwrap();
+        wait_in_sync(&lab);
+        assert_ipv6_only_port_is_shared(&lab);
+    }
 }
 
 #[lab_test(repeat_after_stall)]
@@ -219,16 +298,19 @@ fn each_node_translates_to_its_own_public_address() {
     }
 }
 
+fn uses_node(lab: &TestLab, host: &Netns, gateway: &str, node: u32) -> bool {
+    let link = lab.member(node).netns().ip("-br link show outside").unwrap();
+    host.ip(&format!("neighbour show {gateway}")).unwrap().contains(link.split_whitespace().nth(2).unwrap())
+}
+
 fn move_to_standby(lab: &TestLab, host: &Netns) {
     make_active(lab, 1);
     assign_to_node(host, 2).unwrap();
-    let link = lab.member(2).netns().ip("-br link show outside").unwrap();
-    let mac = link.split_whitespace().nth(2).unwrap();
     wait_until("the host uses the standby", || {
         host.ip("neighbour flush all").unwrap();
         let answers = GATEWAYS.iter().all(|it| ping_once(host, &[it]));
         sleep(Duration::from_millis(300));
-        answers && GATEWAYS.iter().all(|it| host.ip(&format!("neighbour show {it}")).unwrap().contains(mac))
+        answers && GATEWAYS.iter().all(|it| uses_node(lab, host, it, 2))
     });
 }
 

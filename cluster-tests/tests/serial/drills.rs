@@ -7,11 +7,12 @@ use serde_json::Value;
 use tidegate_lab::drills::{
     DrillTraffic, failed_checks, lab_spec, run_and_report, run_drill, wait_for_drill_start, with_supervisor,
 };
-use tidegate_lab::lab::{Lab, LabMember, Routing};
+use tidegate_lab::lab::{BALANCE_TOML, Lab, LabMember, Routing, assign_to_node};
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
 
 use crate::common::cluster::start_cluster;
-use crate::common::{TestLab, send_sigint, sleep, wait_for};
+use crate::common::ha_pair::make_active;
+use crate::common::{TestLab, send_sigint, sleep, wait_for, wait_until};
 
 /// The quickest of the disruptive drills.
 const QUICK_DRILLS: [&str; 3] = ["switchover", "kill-active", "leader-kill"];
@@ -59,6 +60,24 @@ fn flood_drills_age_sessions_out() {
         Ok(())
     })
     .unwrap();
+}
+
+/// The client uses the standby and the server the active node, so each SYN-ACK waits for its session.
+#[lab_test(repeat_after_stall)]
+fn slow_peer_drill_passes_with_balance() {
+    let lab = start_cluster("drillslow", 2, true, |spec| {
+        *spec = lab_spec(std::mem::take(&mut spec.name));
+        spec.policy = spec.policy.take().map(|policy| policy + BALANCE_TOML);
+    });
+    make_active(&lab, 1);
+    assign_to_node(&lab.client(), 2).unwrap();
+    assign_to_node(&lab.server(), 1).unwrap();
+    let probe = DrillTraffic::start(&lab).unwrap();
+    wait_until("the standby forwards", || {
+        lab.member(2).metrics().unwrap().sum("tidegate_express_packets_total", &[]) > Some(100.0)
+    });
+    let report = run_drill(lab.member(1), "slow-peer", Some(&probe.url)).unwrap();
+    assert_eq!(report["verdict"], "passed", "{report:#}");
 }
 
 /// Drops all incoming UDP on `client` for 300 ms.

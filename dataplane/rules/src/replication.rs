@@ -130,6 +130,11 @@ impl ReplicationSettings {
         self.heartbeat_interval_ms.saturating_mul(self.heartbeat_misses)
     }
 
+    /// Returns the delay of acknowledgements from which a standby does not share hosts, because replies could time out.
+    pub fn slow_ack_ms(&self) -> u64 {
+        self.park_ms.map_or(0, u64::from).max(*PARK_TIMEOUT_RANGE_MS.end())
+    }
+
     /// Returns how long a packet without a session is queued in case the session arrives from a peer. Unless
     /// `park_ms` is set, this is twice the round-trip time plus the maximum batching delay, clamped to
     /// between 20 and 200 ms.

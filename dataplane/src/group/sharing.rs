@@ -9,6 +9,9 @@ use crate::time::Now;
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64};
 
+/// A standby stops sharing when the active node has answered no probe on one of the group's interfaces for this long.
+const PORT_SILENCE_MS: u64 = 3_000;
+
 /// The IDs of the sharing standbys and of the active node, padded with zeros. Empty unless a standby shares.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct SharingNodes([u16; NODES_MAX]);
@@ -53,8 +56,9 @@ pub struct SharedHosts {
     nodes: [AtomicU16; NODES_MAX],
     invites_as: AtomicU16,
     recall_number: AtomicU32,
-    last_broadcast_at: AtomicU64,
+    last_recall_at: AtomicU64,
     active_mac_by_port: [AtomicU64; 256],
+    answered_at_by_port: [AtomicU64; 256],
 }
 
 impl Default for SharedHosts {
@@ -63,8 +67,9 @@ impl Default for SharedHosts {
             nodes: Default::default(),
             invites_as: AtomicU16::new(0),
             recall_number: AtomicU32::new(0),
-            last_broadcast_at: AtomicU64::new(0),
+            last_recall_at: AtomicU64::new(0),
             active_mac_by_port: [const { AtomicU64::new(0) }; 256],
+            answered_at_by_port: [const { AtomicU64::new(0) }; 256],
         }
     }
 }
@@ -99,15 +104,29 @@ impl SharedHosts {
     }
 
     /// Records an announcement or a reply of the active node.
-    pub(crate) fn record_claim(&self, port: PortId, mac: Mac, is_broadcast: bool, now: Now) {
+    pub(crate) fn record_claim(&self, port: PortId, mac: Mac, is_recall: bool, now: Now) {
         self.active_mac_by_port[usize::from(port.0)].store(pack(mac), Release);
-        if is_broadcast {
-            store_timestamp(&self.last_broadcast_at, now);
+        if is_recall {
+            store_timestamp(&self.last_recall_at, now);
         }
     }
 
-    pub(crate) fn last_broadcast_at(&self) -> Option<Now> {
-        load_atomic_timestamp(&self.last_broadcast_at)
+    pub(crate) fn last_recall_at(&self) -> Option<Now> {
+        load_atomic_timestamp(&self.last_recall_at)
+    }
+
+    /// Records that the active node has answered this node, so `port` works in both directions.
+    pub(crate) fn record_answer(&self, port: PortId, now: Now) {
+        store_timestamp(&self.answered_at_by_port[usize::from(port.0)], now);
+    }
+
+    pub(crate) fn has_answer_within(&self, port: PortId, ms: u64, now: Now) -> bool {
+        load_atomic_timestamp(&self.answered_at_by_port[usize::from(port.0)])
+            .is_some_and(|at| now.ms_since(at) <= ms)
+    }
+
+    pub fn is_port_silent(&self, port: PortId, now: Now) -> bool {
+        !self.has_answer_within(port, PORT_SILENCE_MS, now)
     }
 
     pub(crate) fn active_mac(&self, port: PortId) -> Option<Mac> {

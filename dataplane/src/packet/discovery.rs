@@ -18,6 +18,8 @@ const ECHO_REQUEST: u8 = 128;
 const ROUTER_SOLICITATION: u8 = 133;
 pub(super) const NEIGHBOUR_SOLICITATION: u8 = 135;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
+/// The O flag of a neighbour advertisement.
+pub(super) const FLAG_OVERRIDE: u8 = 0x20;
 /// Neighbour discovery option types for the source and target link-layer address.
 pub(super) const OPTION_SOURCE_MAC: u8 = 1;
 pub(super) const OPTION_TARGET_MAC: u8 = 2;
@@ -75,6 +77,14 @@ impl OnLinkControlMessage {
             true => address.first_chunk().copied().map(Addr::from_v4),
             false => address.first_chunk().copied().map(Addr::from_v6),
         }
+    }
+
+    /// Returns false if this message, which was parsed from `frame`, is an advertisement that changes no host's entry.
+    pub(crate) fn overrides(&self, frame: &[u8]) -> bool {
+        let packet: &[u8] = &frame[ethernet::HEADER_LEN..];
+        !matches!(self, Self::AddressReply { .. })
+            || packet.starts_with(&ARP_FIXED_HEADER)
+            || packet[ipv6::HEADER_LEN + 4] & FLAG_OVERRIDE != 0
     }
 
     /// Returns true if this message, which was parsed from `frame`, is an unsolicited announcement.

@@ -38,6 +38,9 @@ pub struct NodeReadiness {
     /// issues, which affect elections and routes. Releases up to 0.7.0 ignore them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub unanswered_services: BTreeMap<u8, Vec<ReadinessIssue>>,
+    /// Why the node shares no hosts, by group ID, if its heartbeats cannot say that. Releases up to 0.8.0 do not send this.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub sharing_faults: BTreeMap<u8, String>,
     /// Names of the differences between nodes that an operator has accepted on the reporting node with `node
     /// accept`.
     #[serde(rename = "accepted")]

@@ -27,13 +27,14 @@ pub(crate) use claim::ADVERT_BYTES;
 pub use claim::{ActiveNodeClaim, ClaimReason, GroupAdvert, penalty};
 pub use quorum::QuorumDecision;
 pub use rank::{CandidateRank, ElectionPlace, ForwardingLoss};
-pub use sharing::SharingState;
+pub use sharing::{SharingFault, SharingState};
 
 use arrayvec::ArrayVec;
 use quorum::QuorumBaseline;
 use state_machine::GroupStateMachine;
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::group::{GROUPS_MAX, GroupId, HostSharing};
+use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
@@ -79,6 +80,8 @@ pub struct ProbeObservations {
     /// Last time that another node sent an unsolicited announcement, which indicates that it has just taken
     /// over.
     pub other_node_announced_at: Option<Now>,
+    /// With `balance`, an interface of the group on which the active node does not answer this node's probes.
+    pub silent_port: Option<PortId>,
 }
 
 impl ProbeObservations {
@@ -89,6 +92,7 @@ impl ProbeObservations {
             are_probes_known_to_work: false,
             address_seen_in_use_at: None,
             other_node_announced_at: None,
+            silent_port: None,
         }
     }
 }
@@ -115,6 +119,8 @@ pub struct ElectionClusterView<'a> {
     pub candidates_worse_than_local: &'a [(GroupId, u16)],
     /// The ranks of the nodes, including this one. Empty if the health penalties alone decide.
     pub candidate_ranks: &'a [CandidateRank],
+    /// With `balance`, the peers that acknowledge this node's sessions too slowly.
+    pub slow_peers: &'a [u16],
     /// True if this node is in sync.
     pub in_sync: bool,
     /// True while restored sessions are travelling between the nodes.
@@ -228,6 +234,7 @@ pub struct GroupStatus {
     /// Probe counter. The caller probes for the addresses whenever this value increases.
     pub address_probe_seq: u32,
     pub sharing: SharingState,
+    pub sharing_fault: Option<SharingFault>,
     pub hosts: HostSharing,
     /// True while this standby shares hosts, and until they have been recalled.
     pub relays_services: bool,
@@ -471,6 +478,7 @@ impl GroupElection {
             address_announcement_seq: state.address_announcement_seq,
             address_probe_seq: state.probe_state.probe_seq,
             sharing: state.sharing.state,
+            sharing_fault: state.sharing.fault,
             hosts: state.sharing.hosts,
             relays_services: state.sharing.relays_until.is_some(),
         };

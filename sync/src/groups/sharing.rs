@@ -1,8 +1,9 @@
 //! Decides whether a standby carries a share of a group's hosts, and when the active node recalls them
 //! (`docs/internals/virtual-addresses.md#sharing-hosts`).
 
-use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
-use tidegate_dataplane::group::{HostSharing, SharingNodes};
+use super::{ElectionClusterView, ElectionInputs, GroupAdvert, QuorumDecision};
+use tidegate_dataplane::group::{GroupId, HostSharing, SharingNodes};
+use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 
@@ -42,8 +43,10 @@ impl SharingState {
         Some(match self {
             Self::Off | Self::Sharing => return None,
             Self::Waiting => ("waiting", "it has been ready for less than `hold_s`"),
-            Self::NotReady => ("not_ready", "it is drained, is not ready, or cannot reach a default gateway"),
-            Self::NotInSync => ("not_in_sync", "the session tables are not in sync"),
+            Self::NotReady => {
+                ("not_ready", "it is drained, is not ready, or cannot reach a gateway or a network")
+            }
+            Self::NotInSync => ("not_in_sync", "the session tables are not in sync, or replication is slow"),
             Self::NoContact => ("no_contact", "it has lost direct contact with another node"),
             Self::PriorityZero => ("priority_zero", "its priority is 0"),
             Self::AcceptedDifference => ("accepted_difference", "it has an accepted difference"),
@@ -51,9 +54,41 @@ impl SharingState {
     }
 }
 
+/// A reason not to share for which heartbeats have no value of their own.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SharingFault {
+    SilentPort(PortId),
+    SlowReplication,
+}
+
+impl SharingFault {
+    /// Only a peer that carries hosts can receive the replies to this node's hosts.
+    fn find(group: GroupId, view: &ElectionClusterView<'_>) -> Option<SharingFault> {
+        let carries_hosts = |node: u16, advert: &GroupAdvert| {
+            advert.sharing == SharingState::Sharing
+                || advert.winning_claim.active_node.is_some_and(|it| it.node == node)
+        };
+        let is_slow: bool = view.adverts.iter().any(|(node, adverts)| {
+            view.slow_peers.contains(node) && adverts.iter().any(|it| carries_hosts(*node, it))
+        });
+        let silent_port: Option<PortId> = view.probe_observations_for(group).silent_port;
+        silent_port.map(Self::SilentPort).or(is_slow.then_some(Self::SlowReplication))
+    }
+
+    /// Returns the state that heartbeats report for this fault.
+    fn state(self) -> SharingState {
+        match self {
+            Self::SilentPort(_) => SharingState::NotReady,
+            Self::SlowReplication => SharingState::NotInSync,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SharingMachine {
     pub(super) state: SharingState,
+    /// Set only if nothing else keeps this node from sharing.
+    pub(super) fault: Option<SharingFault>,
     pub(super) hosts: HostSharing,
     /// The active node beside which this node has been fit to share, and since when.
     fit_since: Option<(NodeIncarnation, Now)>,
@@ -84,6 +119,8 @@ impl SharingMachine {
             }
             _ => Some(SharingState::NoContact),
         };
+        self.fault = if obstacle.is_none() { SharingFault::find(inputs.group, view) } else { None };
+        let obstacle: Option<SharingState> = obstacle.or(self.fault.map(SharingFault::state));
         self.fit_since = active_node
             .filter(|_| obstacle.is_none())
             .map(|active| self.fit_since.filter(|(known, _)| *known == active).unwrap_or((active, now)));

@@ -52,15 +52,43 @@ impl GroupWorld {
 mod tests {
     use super::super::{DETECTION_MS, GROUP, OperatorRequest};
     use super::*;
+    use tidegate_dataplane::route::PortId;
+
+    /// The fault may be the active node's, so the standby must remain its failover target.
+    #[test]
+    fn silent_port_and_slow_peer_neither_move_nor_block_the_group() {
+        let mut world = GroupWorld::new(&[200, 100], true, 1);
+        world.set_balanced(true);
+        world.start_cluster().unwrap();
+        world.node(2).probes.silent_port = Some(PortId(1));
+        (world.node(1).slow_peers, world.node(2).slow_peers) = (vec![2], vec![1]);
+        world.advance(10_000);
+        assert_eq!((world.active_nodes(), world.hosts.0), (vec![1], [1; 24]));
+        world.node(1).is_dead = true;
+        world.advance(2 * DETECTION_MS);
+        assert_eq!((world.active_nodes(), world.hosts.0), (vec![2], [2; 24]));
+    }
+
+    #[test]
+    fn slow_standby_does_not_keep_another_from_sharing() {
+        let mut world = GroupWorld::new(&[100; 3], false, 1);
+        world.set_balanced(true);
+        world.start_cluster().unwrap();
+        (world.node(2).slow_peers, world.node(3).slow_peers) = (vec![3], vec![1, 2]);
+        world.advance(2_000);
+        assert_eq!([1, 2, 3].map(|node| world.hosts.0.contains(&node)), [true, true, false]);
+    }
 
     #[test]
     fn hosts_leave_a_standby_that_cannot_forward() {
-        let faults: [fn(&mut GroupWorld); 9] = [
+        let faults: [fn(&mut GroupWorld); 11] = [
             |world| world.node(2).is_dead = true,
             |world| world.node(2).is_paused = true,
             |world| world.node(2).in_sync = false,
             |world| world.node(2).inputs.health_penalty = 1,
             |world| world.node(2).inputs.has_accepted_difference = true,
+            |world| world.node(2).probes.silent_port = Some(PortId(1)),
+            |world| world.node(2).slow_peers = vec![1],
             |world| _ = world.heartbeat_cuts.insert((1, 2)),
             |world| _ = world.heartbeat_cuts.insert((2, 1)),
             |world| world.set_balanced(false),

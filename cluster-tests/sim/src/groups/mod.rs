@@ -56,6 +56,7 @@ struct GroupSimNode {
     /// The nodes that would serve the group worse than this node.
     worse_candidates: Vec<(GroupId, u16)>,
     ranks: Vec<CandidateRank>,
+    slow_peers: Vec<u16>,
     route_handovers: Vec<RouteHandover>,
     forwarding_advert: Option<ForwardingAdvert>,
     /// `probes` holds the node's observations on the segment of the virtual addresses. `probe_verified_at` is the last
@@ -104,6 +105,7 @@ impl GroupSimNode {
             is_dead: false,
             worse_candidates: Vec::new(),
             ranks: Vec::new(),
+            slow_peers: Vec::new(),
             route_handovers: Vec::new(),
             forwarding_advert: None,
             probes: ProbeObservations::empty(GROUP),
@@ -242,6 +244,7 @@ impl GroupWorld {
             }],
             candidates_worse_than_local: &node.worse_candidates,
             candidate_ranks: &node.ranks,
+            slow_peers: &node.slow_peers,
             in_sync: node.in_sync,
             is_restoring: false,
             resumed_from_stall_at: node.resumed_at,

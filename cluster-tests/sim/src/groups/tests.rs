@@ -469,6 +469,7 @@ fn standalone_node_does_not_claim_used_addresses() {
             probe_observations: &[probes],
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
+            slow_peers: &[],
             in_sync: true,
             is_restoring: false,
             resumed_from_stall_at: None,

@@ -3,6 +3,7 @@
 
 use super::new_flow::PermittedFlow;
 use super::port_order;
+use super::prefix_nat::first_packet_tuple;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, NewFlow};
@@ -147,6 +148,23 @@ impl Forwarder {
             Shared(_) | Unchanged => true,
         };
         if is_possible { Ok(source) } else { Err(DropReason::NatNoPorts) }
+    }
+
+    /// Returns true if neither source NAT nor prefix translation applies to a new flow.
+    pub(super) fn keeps_source_address(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        params: &NatFlowParams,
+        now: Now,
+    ) -> bool {
+        match self.plan_nat(state, ctx, params, now) {
+            Ok(PostNatSourceAddress::Unchanged) => {
+                first_packet_tuple(state, ctx, params.to_zone) == ctx.tuple
+            }
+            Ok(PostNatSourceAddress::OneToOne(address)) => address == ctx.tuple.src,
+            Ok(PostNatSourceAddress::Shared(_)) | Err(_) => false,
+        }
     }
 
     /// Chooses and reserves the translated tuple for a new flow. Returns `None` if the flow is not translated

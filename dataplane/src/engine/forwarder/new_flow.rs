@@ -6,6 +6,7 @@ use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::flow_steps::FlowStep;
+use crate::engine::forwarder::nat::NatFlowParams;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
 use crate::engine::{Forwarder, ShardState};
@@ -79,6 +80,7 @@ impl Forwarder {
         if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
             return self
                 .permit_without_tcp_checks(state, ctx, addressed, now)
+                .or_else(|| self.permit_moved_login(state, ctx, addressed, now))
                 .ok_or(Refusal::CannotOpen(reason));
         }
         if state.routes.is_local_address(ctx.tuple.dst) {
@@ -106,6 +108,31 @@ impl Forwarder {
         self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
             .ok()
             .filter(|flow| flow.decision.skips_tcp_checks)
+    }
+
+    /// Returns the flow of a mid-stream segment for a peer's own address, if a group has `balance`. The connection has no
+    /// session if its host used that peer when it began. The peer would reset a translated segment.
+    #[cold]
+    fn permit_moved_login(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        addressed: Addr,
+        now: Now,
+    ) -> Option<PermittedFlow> {
+        let policy: &Policy = state.policy().filter(|_| state.has_balanced_ports())?;
+        let L4::Tcp(segment) = &ctx.packet.l4_info else { return None };
+        if segment.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) != tcp_flags::ACK
+            || ctx.packet.fragmentation != Fragment::Unfragmented
+            || ctx.is_dnat_or_prefix_translated()
+            || !state.is_connection_to_peer(&ctx.tuple)
+            || state.routes.is_local_address(ctx.tuple.dst)
+        {
+            return None;
+        }
+        self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
+            .ok()
+            .filter(|flow| self.keeps_source_address(state, ctx, &NatFlowParams::new(flow, None), now))
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.

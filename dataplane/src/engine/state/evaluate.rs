@@ -288,6 +288,12 @@ impl ShardState {
         real.protocol == proto::TCP && self.peer_addresses.contains(&real.dst)
     }
 
+    /// Returns true if a group has `balance`.
+    #[inline]
+    pub fn has_balanced_ports(&self) -> bool {
+        !self.routing.virtual_addresses.balanced_ports.is_empty()
+    }
+
     /// Restarts the idle timer if the session has already exceeded its new, shorter timeout. The new timeout
     /// counts from the packet that triggered re-evaluation, even if that packet must wait for neighbour
     /// resolution or exceeds the MTU (F7).

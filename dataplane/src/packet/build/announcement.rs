@@ -4,8 +4,8 @@
 use super::FrameHeaders;
 use crate::addr::{Addr, Mac, proto};
 use crate::packet::discovery::{
-    ARP_FIXED_HEADER, ARP_REPLY, ARP_REQUEST, ETHERTYPE_ARP, ND_HOP_LIMIT, NEIGHBOUR_SOLICITATION,
-    NeighbourRequester, OPTION_SOURCE_MAC, OPTION_TARGET_MAC, SOLICITED_NODE_PREFIX,
+    ARP_FIXED_HEADER, ARP_REPLY, ARP_REQUEST, ETHERTYPE_ARP, FLAG_OVERRIDE, ND_HOP_LIMIT,
+    NEIGHBOUR_SOLICITATION, NeighbourRequester, OPTION_SOURCE_MAC, OPTION_TARGET_MAC, SOLICITED_NODE_PREFIX,
 };
 use crate::packet::{checksum, ethernet};
 use ipnet::Ipv6Net;
@@ -15,10 +15,9 @@ const ALL_NODES_MULTICAST: Addr = Addr(0xff02_0000_0000_0000_0000_0000_0000_0001
 
 const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-/// Neighbour advertisement flags (R, S and O).
+/// Neighbour advertisement flags (R and S).
 const FLAG_ROUTER: u8 = 0x80;
 const FLAG_SOLICITED: u8 = 0x40;
-const FLAG_OVERRIDE: u8 = 0x20;
 
 const OPTION_PREFIX: u8 = 3;
 /// Flags of the prefix information option (L and A).

@@ -15,6 +15,7 @@ use crate::member_client::{MemberRequestError, RemoteMember};
 use crate::node::Node;
 use crate::ports::down_cause;
 use crate::redundancy::ElectionSnapshot;
+use crate::redundancy::report::sharing_faults;
 use crate::services::virtual_services::unanswered_services_by_group;
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
@@ -250,6 +251,7 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
         issues: current_node_wide_issues(node),
         issues_by_group: groups.iter().map(|(id, it)| (id.0, it.issues.clone())).collect(),
         unanswered_services: node.redundancy.readiness_comparison().unanswered_services.clone(),
+        sharing_faults: sharing_faults(&node.core, &node.redundancy.watch_election().borrow()),
         accepted_differences: node.accepted_peer_differences.names(),
         addresses: update
             .forwarding_state

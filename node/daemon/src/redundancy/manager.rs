@@ -12,8 +12,8 @@ use tidegate_dataplane::group::{ActiveGroups, AddressOwnershipEvidence, GROUPS_M
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{
-    ClaimReason, ElectionClusterView, GroupElection, GroupEvent, LocalChangeReason, OperatorRequest,
-    ProbeObservations, QuorumDecision,
+    ClaimReason, ElectionClusterView, ElectionInputs, GroupElection, GroupEvent, LocalChangeReason,
+    OperatorRequest, ProbeObservations, QuorumDecision,
 };
 use tidegate_sync::replication::coordinator::ReplicationCoordinator;
 use tidegate_sync::replication::failure_detector::{FailureDetector, PeerHeartbeatState};
@@ -36,6 +36,8 @@ pub(crate) struct GroupManager {
     local_incarnation: NodeIncarnation,
     election: GroupElection,
     notified_roles: NotifiedRoles,
+    /// See [`ElectionClusterView::slow_peers`].
+    pub(crate) slow_peers: Vec<u16>,
 }
 
 impl GroupManager {
@@ -52,6 +54,7 @@ impl GroupManager {
             local_incarnation,
             election: GroupElection::new(local_incarnation),
             notified_roles: NotifiedRoles::default(),
+            slow_peers: Vec::new(),
         }
     }
 
@@ -83,7 +86,7 @@ impl GroupManager {
             .election_inputs
             .iter()
             .take(GROUPS_MAX)
-            .map(|inputs| local.local_probe_observations(active_groups, inputs.group, now))
+            .map(|inputs| local.local_probe_observations(active_groups, inputs, now))
             .collect();
         self.election.evaluate(
             &local.election_inputs,
@@ -91,6 +94,7 @@ impl GroupManager {
                 probe_observations: &segments,
                 candidates_worse_than_local: &local.less_ready_group_peer_pairs,
                 candidate_ranks: &local.candidate_ranks,
+                slow_peers: &self.slow_peers,
                 ..*view
             },
             now,
@@ -257,18 +261,22 @@ impl GroupManager {
 
 impl LocalGroupState {
     /// Like [`probe_observations`], but clears `are_probes_known_to_work` while one of the group's interfaces has
-    /// received no packet since link-up, so that probing continues.
+    /// received no packet since link-up, so that probing continues. Also finds the `silent_port`.
     fn local_probe_observations(
         &self,
         active_groups: &ActiveGroups,
-        group: GroupId,
+        &ElectionInputs { group, is_balanced, .. }: &ElectionInputs,
         now: Now,
     ) -> ProbeObservations {
-        let has_silent_port =
+        let addresses = self.virtual_addresses.addresses.iter();
+        let mut probed_ports = addresses.filter(|it| is_balanced && it.group == group).map(|it| it.port);
+        let has_quiet_port =
             self.issues(group).iter().any(|issue| matches!(issue, ReadinessIssue::NoPacketsReceived { .. }));
         let observations = probe_observations(active_groups, group, now);
         ProbeObservations {
-            are_probes_known_to_work: observations.are_probes_known_to_work && !has_silent_port,
+            are_probes_known_to_work: observations.are_probes_known_to_work && !has_quiet_port,
+            silent_port: probed_ports
+                .find(|port| active_groups.shared_hosts(group).is_port_silent(*port, now)),
             ..observations
         }
     }
@@ -287,7 +295,13 @@ pub(super) fn probe_observations(
     } = active_groups.network_segment_observations(group);
     let are_probes_known_to_work =
         probe_answered_at.is_some_and(|at| now.ms_since(at) < ANSWERED_ADDRESS_PROBE_LIFETIME_MS);
-    ProbeObservations { group, are_probes_known_to_work, address_seen_in_use_at, other_node_announced_at }
+    ProbeObservations {
+        group,
+        are_probes_known_to_work,
+        address_seen_in_use_at,
+        other_node_announced_at,
+        silent_port: None,
+    }
 }
 
 /// Releases all groups when the node leaves the cluster or the daemon stops.

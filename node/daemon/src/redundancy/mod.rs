@@ -324,6 +324,7 @@ mod tests {
                     address_announcement_seq: (local == first).into(),
                     address_probe_seq: 0,
                     sharing,
+                    sharing_fault: None,
                     hosts: Default::default(),
                     relays_services: false,
                 }],

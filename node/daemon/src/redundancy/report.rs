@@ -5,6 +5,7 @@ use super::health::LocalGroupState;
 use super::preferred_node::preferred_node_note;
 use super::{ElectionSnapshot, ReadinessComparison, RedundancyState};
 use crate::core::NodeCore;
+use std::collections::BTreeMap;
 use tidegate_api::GroupRole;
 use tidegate_api::{self as api, ReadinessIssue};
 use tidegate_dataplane::route::PortId;
@@ -13,7 +14,7 @@ use tidegate_health::condition::Condition;
 use tidegate_health::service::ServiceStanding;
 use tidegate_rules::RedundancyGroup;
 use tidegate_sync::groups::{
-    CandidateRank, ElectionPlace, ForwardingLoss, QuorumDecision, SharingState, penalty,
+    CandidateRank, ElectionPlace, ForwardingLoss, QuorumDecision, SharingFault, SharingState, penalty,
 };
 
 /// Returns this node's data for `group list`. `view` lists the live nodes, and is `None` on a standalone
@@ -110,9 +111,23 @@ fn report_group_nodes(
             _ if id == core.id() => election.group(group.id).map(|it| it.sharing).unwrap_or_default(),
             advert => advert.map_or(SharingState::NoContact, |it| it.sharing),
         };
+        let sharing_fault: Option<String> = match id == core.id() {
+            true => sharing_faults(core, election).remove(&group.id.0),
+            // A report is older than the heartbeats.
+            false
+                if penalty == Some(0)
+                    && matches!(sharing, SharingState::NotReady | SharingState::NotInSync) =>
+            {
+                comparison
+                    .readiness_by_node
+                    .get(&id)
+                    .and_then(|it| it.sharing_faults.get(&group.id.0).cloned())
+            }
+            false => None,
+        };
         api::GroupNode {
             sharing: sharing == SharingState::Sharing,
-            not_sharing_reason: sharing.obstacle().map(|(_, text)| text.to_owned()),
+            not_sharing_reason: sharing.obstacle().map(|(_, text)| sharing_fault.unwrap_or(text.to_owned())),
             node: name,
             election_place: penalty
                 .map(|it| ElectionPlace::new(ForwardingLoss::new(it, rank), it, priority, id)),
@@ -124,6 +139,24 @@ fn report_group_nodes(
         }
     };
     core.forwarding_nodes().into_iter().map(to_group_node).collect()
+}
+
+/// Describes this node's [`SharingFault`]s, by group ID.
+pub(crate) fn sharing_faults(core: &NodeCore, election: &ElectionSnapshot) -> BTreeMap<u8, String> {
+    let describe = |fault: SharingFault| match fault {
+        SharingFault::SilentPort(port) => format!(
+            "the active node does not answer its probes on interface {}; check both nodes' switch ports and VLANs",
+            port_name(core, port)
+        ),
+        SharingFault::SlowReplication => {
+            "replication is too slow; check the sync network, or raise `replication.park_ms`".to_owned()
+        }
+    };
+    election.groups.iter().filter_map(|it| Some((it.group.0, describe(it.sharing_fault?)))).collect()
+}
+
+fn port_name(core: &NodeCore, id: PortId) -> String {
+    core.config.ports.get(usize::from(id.0)).map_or("?", |port| &port.name).to_owned()
 }
 
 /// Returns a peer's readiness issues. Combines the health penalty from its heartbeats, which is more recent,
@@ -149,8 +182,6 @@ pub(crate) fn conditions(
     list: &api::GroupList,
 ) -> Vec<Condition> {
     let (local, election) = (redundancy.local_state(), redundancy.election_snapshot.borrow().clone());
-    let port_name =
-        |id: PortId| core.config.ports.get(usize::from(id.0)).map_or("?", |port| &port.name).to_owned();
     let mut conditions: Vec<Condition> = Vec::new();
     if !local.groups.is_empty() {
         conditions.extend(describe_partition(core, &election).map(Condition::Partitioned));
@@ -166,7 +197,7 @@ pub(crate) fn conditions(
         }
         if election.active_node(id, core.id()).is_none() {
             conditions.extend(in_use.into_iter().map(|it| Condition::AddressInUse {
-                port: port_name(it.port),
+                port: port_name(core, it.port),
                 address: it.address,
                 mac: it.mac,
             }));
@@ -199,7 +230,7 @@ pub(crate) fn conditions(
         .filter(|(_, it)| *it == ServiceStanding::Excused);
     conditions.extend(excused.map(|(service, _)| Condition::ProviderWasSilent { service }));
     for AddressConflict { port, address, mac, .. } in redundancy.address_conflicts.reported_conflicts() {
-        conditions.push(Condition::AddressConflict { port: port_name(port), address, mac });
+        conditions.push(Condition::AddressConflict { port: port_name(core, port), address, mac });
     }
     conditions.extend(
         redundancy

@@ -71,6 +71,7 @@ impl StandaloneElection {
             probe_observations: &segments,
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
+            slow_peers: &[],
             in_sync: true,
             is_restoring: false,
             resumed_from_stall_at: None,

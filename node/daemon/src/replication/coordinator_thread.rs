@@ -293,6 +293,7 @@ impl HeartbeatHandler for CoordinatorThread {
             [table.owned_sessions, table.used_slots, table.capacity].map(|n| n as u32);
         self.coordinator.set_advertised_state(workers_running, owned, used, capacity);
         self.coordinator.tick(now);
+        self.group_manager.slow_peers = self.replication.peers_with_slow_acks();
         self.execute_commands_and_publish_status(now);
     }
 

@@ -105,6 +105,14 @@ impl NodeReplicationState {
         }
     }
 
+    /// Returns the IDs of the peers that acknowledge any worker's batches too slowly for `balance`.
+    pub(super) fn peers_with_slow_acks(&self) -> Vec<u16> {
+        let workers = self.workers.published_metrics();
+        let shards = workers.iter().flat_map(|worker| &worker.pipeline_stats.replication_status);
+        let slow_parts = shards.flat_map(|shard| &shard.peers).filter(|part| part.are_acks_slow);
+        slow_parts.filter_map(|part| self.node_for_peer(part.peer)).collect()
+    }
+
     /// Returns false on a standalone node.
     pub(crate) fn is_in_sync(&self) -> bool {
         self.coordinator_status.load().as_ref().is_some_and(|it| it.in_sync)

@@ -431,6 +431,7 @@ impl ReplicationCoordinator {
             probe_observations: &[],
             candidates_worse_than_local: &[],
             candidate_ranks: &[],
+            slow_peers: &[],
             in_sync: self.is_in_sync(),
             is_restoring: self.is_handover_running(),
             resumed_from_stall_at: self.stall_ended_at,

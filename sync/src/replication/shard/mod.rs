@@ -18,6 +18,7 @@
 //! | `idle_query` | idle queries before a shared session expires |
 //! | `comparison`, `repair` | background comparison of the tables, and repair of the differences |
 //! | `rtt` | round-trip time estimate |
+//! | `slow_acks` | detection of a peer that is too slow for `balance` |
 //! | `delay_baseline` | excess transit delay of a received batch, which is added to its ages |
 //! | `log_head_history` | log position from which local observations may not have reached all nodes |
 //! | `status` | status reporting |
@@ -33,6 +34,7 @@ mod receive;
 mod repair;
 mod rtt;
 mod send;
+mod slow_acks;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -331,6 +333,10 @@ impl ShardReplicator {
     /// Updates the engine's round-trip time and acknowledged log positions, and releases the tombstones that
     /// no peer needs.
     fn update_ack_state(&mut self, state: &mut ShardState, now: Now) {
+        if let Some(policy) = state.policy().filter(|_| state.has_balanced_ports()) {
+            let limit_ms: u64 = policy.replication().slow_ack_ms();
+            self.peers.iter_mut().flatten().for_each(|peer| peer.detect_slow_acks(limit_ms, now));
+        }
         let linked = self.peers.iter_mut().flatten().filter(|peer| peer.link_number.is_some());
         let slowest_us = linked.map(|peer| peer.update_rtt_us(now)).max();
         if let Some(us) = slowest_us.filter(|us| self.slowest_rtt_us != Some(*us)) {

@@ -3,6 +3,7 @@
 use super::comparison::Comparison;
 use super::delay_baseline::DelayBaseline;
 use super::rtt::RttEstimator;
+use super::slow_acks::SlowAckDetector;
 use super::status::{PeerReplicationStatus, ReceivedCounters, SentCounters};
 use super::{PENDING_WORK_POLL_INTERVAL_MS, ResyncReason, ShardReplicatorConfig};
 use crate::replication::batch_writer::BatchWriter;
@@ -25,6 +26,8 @@ const MAX_PENDING_IDLE_QUERY_ANSWERS: usize = 256;
 /// Maximum interval between batches that request an immediate acknowledgement, while there are changes to
 /// send.
 const MAX_ACK_REQUEST_INTERVAL_MS: u64 = 100;
+/// The same interval with `balance`, while there are no changes.
+const DELAY_SAMPLE_INTERVAL_MS: u64 = 500;
 /// Approximate size of an encoded record.
 const TYPICAL_RECORD_BYTES: usize = 96;
 /// How long a peer counts as forwarding packets of sessions that it does not own, after it last sent an
@@ -168,6 +171,7 @@ pub(super) struct PeerReplication {
     pub(super) unacked_bytes: usize,
     pub(super) last_ack_at: Now,
     pub(super) rtt: RttEstimator,
+    pub(super) slow_acks: SlowAckDetector,
     /// Start time and acknowledgement time of the newest round-trip sample that `rtt` has not yet consumed.
     pub(super) unconsumed_rtt_sample_times: Option<(Now, Now)>,
     pub(super) outgoing_resync: Option<OutgoingResync>,
@@ -238,6 +242,7 @@ impl PeerReplication {
             unacked_bytes: 0,
             last_ack_at: Now(0),
             rtt: RttEstimator::default(),
+            slow_acks: SlowAckDetector::default(),
             unconsumed_rtt_sample_times: None,
             outgoing_resync: None,
             open_batch_completed_resync_number: None,
@@ -304,7 +309,7 @@ impl PeerReplication {
         (self.batch_awaiting_ring_space, self.outgoing_resync, self.open_batch_completed_resync_number) =
             (None, None, None);
         self.unacked_batches.clear();
-        self.unacked_bytes = 0;
+        (self.unacked_bytes, self.unconsumed_rtt_sample_times) = (0, None);
         self.pending_idle_query_answers.clear();
     }
 
@@ -355,10 +360,30 @@ impl PeerReplication {
         if let Some((started_at, at)) = self.unconsumed_rtt_sample_times.take() {
             self.rtt.add_sample(started_at, at);
         }
-        self.rtt.estimate_us(
-            self.unacked_batches.iter().find(|b| b.is_urgent).map(|b| b.first_item_added_at),
-            now,
-        )
+        self.rtt.estimate_us(self.oldest_awaited_batch_at(), now)
+    }
+
+    fn oldest_awaited_batch_at(&self) -> Option<Now> {
+        self.unacked_batches.iter().find(|b| b.is_urgent).map(|b| b.first_item_added_at)
+    }
+
+    /// Must run before `update_rtt_us`, which consumes the sample. A link that is down acknowledges nothing.
+    pub(super) fn detect_slow_acks(&mut self, limit_ms: u64, now: Now) {
+        if let Some((started_at, acked_at)) = self.unconsumed_rtt_sample_times {
+            self.slow_acks.observe(started_at, true, limit_ms, acked_at);
+        }
+        let link_down_at: Option<Now> = self.link_number.is_none().then_some(self.link_down_at);
+        if let Some(started_at) = self.oldest_awaited_batch_at().or(link_down_at) {
+            self.slow_acks.observe(started_at, false, limit_ms, now);
+        }
+    }
+
+    /// Returns true if an empty batch is due, so that a node with `balance` knows the delay of an idle link too.
+    pub(super) fn needs_delay_sample(&self, state: &ShardState, now: Now) -> bool {
+        state.has_balanced_ports()
+            && now >= next_tick(self.last_urgent_batch_at, DELAY_SAMPLE_INTERVAL_MS)
+            && self.batch_writer.is_empty()
+            && self.unacked_batches.iter().all(|batch| !batch.is_urgent)
     }
 
     /// Returns how much longer pending changes should be delayed for batching, or 0 if they are due.
@@ -494,6 +519,7 @@ impl PeerReplication {
                 .unacked_batches
                 .front()
                 .map(|it| it.first_item_added_at.max(self.last_ack_at)),
+            are_acks_slow: self.slow_acks.is_slow,
             acked_below_seq: self.replicated_below_seq,
             outgoing_resync_progress: self
                 .outgoing_resync

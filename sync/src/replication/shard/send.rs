@@ -78,6 +78,10 @@ impl PeerReplication {
         now: Now,
         channel: &mut dyn ShardChannel,
     ) {
+        if self.needs_delay_sample(state, now) {
+            self.batch_writer.mark_urgent();
+            self.batch_started_at = now;
+        }
         // A change after an idle period is sent immediately. Changes that follow closely are batched, and the
         // log is read only when the batch is due, so a session that changes repeatedly is sent once, in its
         // latest state.

@@ -59,6 +59,8 @@ pub struct PeerReplicationStatus {
     pub batches_unacked: u64,
     /// Time since which the peer has acknowledged nothing, although batches are outstanding.
     pub awaiting_ack_since: Option<Now>,
+    /// Whether acknowledgements take too long for a standby to share hosts. Measured only with `balance`.
+    pub are_acks_slow: bool,
     /// The peer has acknowledged all changes below this log sequence number. Does not advance while the peer
     /// needs a resync.
     pub acked_below_seq: u64,

@@ -128,13 +128,14 @@ impl Forwarder {
         if announcements.is_empty() || state.config.shard_index != 0 || *checked_at == now {
             return;
         }
-        *checked_at = now;
+        let last_checked_at: Now = std::mem::replace(checked_at, now);
         let mut announcements = std::mem::take(announcements);
         let configured = Arc::clone(&self.virtual_addresses.configured);
         for progress in &mut announcements {
             self.announce_group(state, progress, &configured, now);
         }
         self.virtual_addresses.announcements = announcements;
+        self.probe_balanced_groups(state, last_checked_at, now);
     }
 
     fn announce_group(
@@ -316,6 +317,8 @@ impl Forwarder {
     ) {
         let Some(own_mac) = state.routes.port(entry.port).map(|info| info.mac) else { return };
         let arp_forms: &[Option<GratuitousArpKind>] = match entry.address.is_v4() {
+            // Android's filter passes a unicast reply, but no broadcast. Such a host would miss the recall.
+            true if host.is_some() => &[Some(GratuitousArpKind::Request)],
             true => &[Some(GratuitousArpKind::Request), Some(GratuitousArpKind::Reply)],
             false => &[None],
         };

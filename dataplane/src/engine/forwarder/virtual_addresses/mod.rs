@@ -6,6 +6,7 @@
 //! that were refused as transit traffic are parsed again.
 
 mod announce;
+mod port_probes;
 mod sharing;
 
 use crate::addr::{Addr, Mac};
@@ -52,6 +53,8 @@ pub(in crate::engine) struct VirtualAddressState {
     probe_mark: Option<[u8; 8]>,
     /// The hosts that have asked the active node for their gateway, with the time at which to invite them.
     pending_invitations: VecDeque<(Now, PortId, Mac)>,
+    /// One address for each interface of each group with `balance`.
+    probed_addresses: Vec<VirtualAddress>,
 }
 
 impl VirtualAddressState {
@@ -115,6 +118,7 @@ impl Forwarder {
         sorted_index.sort_unstable();
         *last_claims = vec![None; configured.addresses.len()];
         *announcements = announce::rebuild_announcement_progress(announcements, &previous, configured);
+        self.virtual_addresses.probed_addresses = port_probes::probed_addresses(configured);
         self.virtual_addresses.allocate_invitations();
         self.withdraw_removed_router_adverts(state, &previous);
         previous

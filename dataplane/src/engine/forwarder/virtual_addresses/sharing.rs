@@ -4,7 +4,7 @@
 use super::{DROP_WITHOUT_REPLY, VirtualAddressState};
 use crate::addr::{Addr, Mac};
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
-use crate::group::GroupId;
+use crate::group::{GroupId, SharedHosts};
 use crate::packet::rewrite::prepare_for_relay;
 use crate::packet::{L4, OnLinkControlMessage, Packet};
 use crate::route::PortId;
@@ -90,22 +90,29 @@ impl Forwarder {
         let (_, entry) = addresses.find_on_port(port, address)?;
         let is_balanced: bool = addresses.balancing_group(port) == Some(entry.group);
         let is_broadcast: bool = frame[0] & 1 != 0;
+        let is_for_this_node: bool =
+            frame.starts_with(&state.routes.port(port)?.mac.0) && !message.is_gratuitous(frame);
         // An invitation is no claim, and a switch may flood what another node exchanges with its hosts.
-        if is_balanced
-            && !is_broadcast
-            && (message.is_gratuitous(frame) || !frame.starts_with(&state.routes.port(port)?.mac.0))
-        {
+        if is_balanced && !is_broadcast && !is_for_this_node {
             return Some(DROP_WITHOUT_REPLY);
         }
         match requester {
-            None => addresses.active_groups.shared_hosts(entry.group).record_claim(
-                port,
-                sender,
-                is_balanced && is_broadcast,
-                now,
-            ),
+            None => {
+                let hosts: &SharedHosts = addresses.active_groups.shared_hosts(entry.group);
+                hosts.record_claim(
+                    port,
+                    sender,
+                    is_balanced && is_broadcast && message.overrides(frame),
+                    now,
+                );
+                if is_for_this_node {
+                    hosts.record_answer(port, now);
+                }
+            }
             Some(_) if !is_balanced || !addresses.active_groups.is_sharing(entry.group, now) => {}
             Some(requester) if !is_broadcast => return self.reply_with_own_mac(state, &entry, requester),
+            // Another standby's probe needs no invitation.
+            Some(requester) if requester.address.is_none() => {}
             Some(_) if addresses.pending_invitations.len() == PENDING_INVITATIONS_MAX => {}
             Some(_) => {
                 addresses.pending_invitations.push_back((Now(now.0 + INVITATION_DELAY_MS), port, sender))
@@ -131,8 +138,8 @@ impl Forwarder {
         walk: &mut InvitationWalk,
         now: Now,
     ) {
-        let last_broadcast_at = self.virtual_addresses.active_groups.shared_hosts(group).last_broadcast_at();
-        if last_broadcast_at.is_some_and(|at| now.ms_since(at) < QUIET_TIME_MS) {
+        let last_recall_at = self.virtual_addresses.active_groups.shared_hosts(group).last_recall_at();
+        if last_recall_at.is_some_and(|at| now.ms_since(at) < QUIET_TIME_MS) {
             (walk.cursor, walk.resume_at_ms) = (0, 0);
         } else if now.0 >= walk.resume_at_ms {
             let Some((port, host, next)) = state.routes.next_neighbour(walk.cursor) else {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::tests::replica::incarnation_of;
+use crate::group::{GroupId, VirtualAddresses};
 use crate::table::SlotId;
 
 fn cluster(nodes: u16, tables: &str) -> EngineCluster {
@@ -189,4 +190,35 @@ fn connection_to_peer_needs_a_syn_but_no_reply() {
     assert_eq!(flows.map(|it| lab.forwards(&it, ACK, 1001, 5001)), [true, false]);
     assert!(lab.forwards(&flows[0], FIN | ACK, 1001, 6001));
     assert_eq!(lab.session_state(&flows[0]), Some(State::TimeWait));
+}
+
+/// The login began while its host used the peer, so no node has seen its SYN.
+#[test]
+fn login_to_peer_survives_a_move_with_balance() {
+    const PREFIX_NAT: &str = "[[static_nat]]\nname = \"v6\"\nzone = \"outside\"\noutside = \"2001:db8:9::/48\"\ninside = \"fd02::/48\"\n";
+    const DENY: &str = "[[rule]]\nname = \"no\"\nfrom = \"inside\"\nto = \"outside\"\nsource = \"any\"\ndestination = \"any\"\napplication = \"any\"\naction = \"deny\"\n";
+    let (v4, v6) = ([OFFICE_HOST, REMOTE_SERVER], [WEB_SERVER_V6, REMOTE_SERVER_V6]);
+    for (policy, is_balanced, [host, server], flags, expected) in [
+        (policy_with(""), true, v4, ACK, true),
+        (policy_with(""), true, v6, ACK, true),
+        (policy_with("[tcp]\nstrict_syn_check = true"), true, v4, ACK, true),
+        (policy_with(""), false, v4, ACK, false),
+        (policy_with(""), true, [OFFICE_HOST, RESOLVER], ACK, false),
+        (policy_with(""), true, v4, RST | ACK, false),
+        (policy_with(SOURCE_NAT), true, v4, ACK, false),
+        (policy_with(PREFIX_NAT), true, v6, ACK, false),
+        (DENY.to_owned() + &policy_with(""), true, v4, ACK, false),
+    ] {
+        let mut lab = EngineLab::new(&policy, 100);
+        set_gateway_routes(&mut lab);
+        lab.engine.shard_state.set_peer_addresses([ip(REMOTE_SERVER), ip(REMOTE_SERVER_V6)].into());
+        let balanced_ports = is_balanced.then_some((IN, GroupId(1))).into_iter().collect();
+        let addresses = Arc::new(VirtualAddresses { balanced_ports, ..VirtualAddresses::default() });
+        lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, addresses);
+        let flow = http_flow(host, server, 0);
+        assert_eq!(lab.forwards(&flow, flags, 1001, 5001), expected, "{is_balanced} {flow:?} {policy}");
+        lab.send(&flow, flags, 1001, 5101);
+        lab.wait_ms(25_000);
+        assert_eq!(lab.session_state(&flow) == Some(State::Established), expected, "{flow:?} {policy}");
+    }
 }

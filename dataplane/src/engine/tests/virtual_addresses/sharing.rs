@@ -40,7 +40,11 @@ fn standby_invites_after_a_broadcast_request_and_answers_refreshes() {
     let (mut node, _) = sharing_node(Some(HOST_MAC));
     assert_eq!(node.receive(OUT, &refresh(BROADCAST_MAC)).1, []);
     assert_eq!(frames_to(&mut node, HOST_MAC, 40), []);
-    assert_eq!(frames_to(&mut node, HOST_MAC, 20).len(), 4);
+    // Android would follow an ARP reply, and then miss the recall.
+    let request = arp(HOST_MAC, 1, (port_mac(OUT), GATEWAY), (Mac::default(), GATEWAY));
+    let (arp_frames, advertisements): (Vec<_>, Vec<_>) =
+        frames_to(&mut node, HOST_MAC, 20).into_iter().partition(|(_, frame)| frame[13] == 6);
+    assert_eq!((arp_frames, advertisements.len()), (vec![(OUT, request)], 2));
     assert_eq!(node.receive(OUT, &refresh(port_mac(OUT))).1.len(), 1);
 
     node.receive(OUT, &refresh(BROADCAST_MAC));
@@ -87,4 +91,56 @@ fn only_a_recall_takes_hosts_from_the_standby() {
 
     node.active_groups.shared_hosts(GROUP).publish(HostSharing { recall_number: 1, ..sharing });
     assert!(frames_to(&mut node, BROADCAST_MAC, 1).iter().any(|(port, _)| *port == OUT));
+}
+
+fn probe_reply(port: PortId, address: &str) -> Vec<u8> {
+    arp(port_mac(port), 2, (PEER_MAC, address), (port_mac(port), "0.0.0.0"))
+}
+
+/// `IN` lists an IPv6 address too, and answers nothing. Its hosts do not know of `balance`.
+#[test]
+fn standby_probes_every_port_and_repeats_unanswered_probes() {
+    let (mut node, _) = sharing_node(Some(HOST_MAC));
+    node.active_groups.set_active_peer(GROUP, Some(1));
+    let mut times = [Vec::new(), Vec::new()];
+    for ms in 0..5_000 {
+        for (_, port, frame) in node.collect_announcements(1) {
+            let address = if port == OUT { GATEWAY } else { "10.2.0.254" };
+            if frame == arp(BROADCAST_MAC, 1, (port_mac(port), "0.0.0.0"), (Mac::default(), address)) {
+                times[usize::from(port == IN)].push(ms);
+                match port {
+                    OUT => node.receive(OUT, &probe_reply(OUT, GATEWAY)),
+                    // An announcement does not prove that this node is heard.
+                    _ => node.receive(IN, &arp(BROADCAST_MAC, 2, (PEER_MAC, address), (PEER_MAC, address))),
+                };
+            }
+        }
+    }
+    let pauses = |times: &[u64]| times[1..].windows(2).map(|it| it[1] - it[0]).collect::<Vec<_>>();
+    assert_eq!((&pauses(&times[0])[..3], pauses(&times[1])), (&[1_000; 3][..], vec![200; 23]));
+    assert!(times[0].iter().all(|at| !times[1].contains(at)), "the ports are probed in one burst");
+
+    let (hosts, answered_at) =
+        (node.active_groups.shared_hosts(GROUP), node.lab.now.0 - 5_000 + times[0].last().unwrap());
+    assert!(hosts.is_port_silent(IN, node.lab.now));
+    assert_eq!([2_900, 3_100].map(|ms| hosts.is_port_silent(OUT, Now(answered_at + ms))), [false, true]);
+}
+
+#[test]
+fn standby_without_balance_sends_no_probes() {
+    let mut node = VirtualAddressLab::new();
+    node.active_groups.set_active_peer(GROUP, Some(1));
+    assert_eq!(node.collect_announcements(5_000), []);
+}
+
+/// The reply to the election's IPv6 probe goes to all hosts, but moves none.
+#[test]
+fn probe_replies_do_not_postpone_invitations() {
+    let (mut node, _) = sharing_node(Some(CLIENT_MAC));
+    node.receive(OUT, &announcement(BROADCAST_MAC));
+    node.collect_announcements(2_000);
+    let advertisement = neighbour_message(136, 0x80, "fe80::1", &mac_option(2, PEER_MAC));
+    node.receive(OUT, &icmpv6([PEER_MAC, ALL_NODES_MAC], ["fe80::1", "ff02::1"], 255, &advertisement));
+    node.receive(OUT, &probe_reply(OUT, GATEWAY));
+    assert_ne!(frames_to(&mut node, CLIENT_MAC, 1_000), []);
 }

@@ -653,3 +653,15 @@ impl TestCluster {
         panic!("never: {description}; flows {flows:?}");
     }
 }
+
+/// Applies the policy with these `[replication]` settings on all nodes.
+pub(super) fn apply_replication_settings(cluster: &mut TestCluster, settings: &str) {
+    for node in &mut cluster.nodes {
+        let text = format!("{POLICY}[replication]\n{settings}\n");
+        let file = tidegate_policy::check(&text, "test.toml").parsed_policy.unwrap();
+        let compiled = Arc::new(tidegate_rules::compile(&file, 2, &mut node.names).unwrap());
+        for worker in &mut node.workers {
+            worker.engine.set_policy(compiled.clone());
+        }
+    }
+}

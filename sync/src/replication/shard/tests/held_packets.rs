@@ -5,18 +5,6 @@ use super::super::*;
 use super::harness::*;
 use crate::format::Format;
 
-/// Applies the policy with these `[replication]` settings on all nodes.
-fn apply_replication_settings(cluster: &mut TestCluster, settings: &str) {
-    for node in &mut cluster.nodes {
-        let text = format!("{POLICY}[replication]\n{settings}\n");
-        let file = tidegate_policy::check(&text, "test.toml").parsed_policy.unwrap();
-        let compiled = Arc::new(tidegate_rules::compile(&file, 2, &mut node.names).unwrap());
-        for worker in &mut node.workers {
-            worker.engine.set_policy(compiled.clone());
-        }
-    }
-}
-
 /// Returns the number of packets in the outboxes of a node's engines.
 fn outbox_packets(cluster: &mut TestCluster, node: usize) -> usize {
     cluster.nodes[node]

@@ -8,4 +8,5 @@ mod held_packets;
 mod hostile;
 mod repair;
 mod resync;
+mod slow_acks;
 mod uplinks;
