@@ -155,10 +155,11 @@ drill-controls: setup-build build ## run the drills with faults that exceed thei
 	$(SUDO) target/release/tidegate-lab drill --controls
 
 MINUTES ?= 30
-chaos: setup build ## inject random faults into a pair with all features, three ECMP nodes and a pair with `balance`, for MINUTES=n each
+chaos: setup build ## inject random faults into a pair with all features, three ECMP nodes, and pairs with `balance` and `virtual_mac`, for MINUTES=n each
 	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES)
 	$(SUDO) target/release/tidegate-lab chaos --soak --minutes $(MINUTES) --ecmp bird
 	$(SUDO) target/release/tidegate-lab chaos --balance --minutes $(MINUTES)
+	$(SUDO) target/release/tidegate-lab chaos --virtual-mac --minutes $(MINUTES)
 
 soak: export TIDEGATE_LONG := 1
 soak: export TIDEGATE_IMPORT_SEEDS := 200

@@ -23,6 +23,9 @@ struct udp_frame {
 	struct udphdr udp;
 } __attribute__((packed, aligned(2)));
 
+// The destination of all frames, or 0 to return each frame to its sender.
+const volatile __u64 GATEWAY_MAC = 0;
+
 static __always_inline __u64 *variable(__u32 index)
 {
 	return bpf_map_lookup_elem(&variables, &index);
@@ -32,6 +35,7 @@ static __always_inline __u64 *variable(__u32 index)
 static __always_inline struct udp_frame *turn_around(struct xdp_md *ctx)
 {
 	struct udp_frame *frame = (void *)(long)ctx->data;
+	__u64 gateway = GATEWAY_MAC;
 	struct ethhdr received;
 
 	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IP) ||
@@ -40,6 +44,8 @@ static __always_inline struct udp_frame *turn_around(struct xdp_md *ctx)
 	received = frame->eth;
 	__builtin_memcpy(frame->eth.h_dest, received.h_source, ETH_ALEN);
 	__builtin_memcpy(frame->eth.h_source, received.h_dest, ETH_ALEN);
+	if (gateway)
+		__builtin_memcpy(frame->eth.h_dest, &gateway, ETH_ALEN);
 	return frame;
 }
 

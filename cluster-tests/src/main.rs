@@ -11,7 +11,7 @@ use clap::{Parser, Subcommand};
 use tidegate_lab::bench;
 use tidegate_lab::bench::raw_afxdp::{self, RawPort};
 use tidegate_lab::lab::link::{self, LinkChange, LinkRequest};
-use tidegate_lab::lab::{self, Forwarder, Lab, LabSpec, Routing};
+use tidegate_lab::lab::{self, Forwarder, GatewayMode, Lab, LabSpec, Routing};
 use tidegate_lab::simulate::{self, SimKind};
 use tidegate_lab::sys::{StallMonitor, StopFlag, read_file};
 use tidegate_lab::{LabError, chaos, demo, drills};
@@ -133,6 +133,9 @@ struct ChaosArgs {
     /// Give the group `balance`, with the client on one node and the server on the other
     #[arg(long, conflicts_with_all = ["asymmetric", "soak", "ecmp"])]
     balance: bool,
+    /// Give the group `virtual_mac`, and the hosts static entries for their gateways
+    #[arg(long, conflicts_with_all = ["asymmetric", "balance", "soak", "ecmp"])]
+    virtual_mac: bool,
     /// Use both hooks, report memory and file descriptors, and give the pair two uplinks, WireGuard and more
     #[arg(long, conflicts_with = "asymmetric")]
     soak: bool,
@@ -371,7 +374,11 @@ impl ChaosArgs {
             seed: self.seed.unwrap_or(std::process::id().into()),
             first_round: self.first,
             is_asymmetric: self.asymmetric,
-            is_balanced: self.balance,
+            gateway_mode: match (self.balance, self.virtual_mac) {
+                (true, _) => GatewayMode::Balance,
+                (_, true) => GatewayMode::VirtualMac,
+                _ => GatewayMode::ActiveNodeMac,
+            },
             is_soak: self.soak,
             ecmp: self.ecmp,
             duration: Duration::from_secs(60 * self.minutes),

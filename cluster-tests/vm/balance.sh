@@ -7,28 +7,6 @@ hosts="left right node2"
 . "$(dirname "$0")/nics.sh"
 . "$(dirname "$0")/cluster.sh"
 
-use_vlan_above_bond() {
-  for n in 1 2; do
-    ip -n "${netns[n]}" -batch - <<LINKS
-address flush dev left
-link set left down
-link set left name member
-link add trunk address 02:fe:00:00:00:0$n type bond mode active-backup
-link set member master trunk
-link set trunk up
-link add left link trunk up type vlan id 5
-address add 10.0.1.$n/24 dev left
-LINKS
-  done
-  # A pair assigns this MAC address to its second node.
-  ip -n left -batch - <<LINKS
-address flush dev switch
-link add lan link switch address 02:bb:00:00:68:03 up type vlan id 5
-address add 10.0.1.10/24 dev lan
-address add 10.0.1.11/24 dev lan
-route replace default via 10.0.1.254
-LINKS
-}
 uses_node() { ip -n left neighbour show 10.0.1.254 | grep -q "02:fe:00:00:00:0$1"; }
 
 sed -i 's/^id = 1$/&\nbalance = ["left"]\nhold_s = 1/' /run/policy.toml

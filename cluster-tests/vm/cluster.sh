@@ -31,6 +31,29 @@ connect_pair() {
     ip -n ${netns[n]} link set sync up
   done
 }
+# A REWIRE function for `start_pair`. The host `left` then uses the interface `lan`.
+use_vlan_above_bond() {
+  for n in 1 2; do
+    ip -n "${netns[n]}" -batch - <<LINKS
+address flush dev left
+link set left down
+link set left name member
+link add trunk address 02:fe:00:00:00:0$n type bond mode active-backup
+link set member master trunk
+link set trunk up
+link add left link trunk up type vlan id 5
+address add 10.0.1.$n/24 dev left
+LINKS
+  done
+  # A pair assigns this MAC address to its second node.
+  ip -n left -batch - <<LINKS
+address flush dev switch
+link add lan link switch address 02:bb:00:00:68:03 up type vlan id 5
+address add 10.0.1.10/24 dev lan
+address add 10.0.1.11/24 dev lan
+route replace default via 10.0.1.254
+LINKS
+}
 launch() {
   ip netns exec ${netns[$1]} tidegate run --config /run/node$1.toml >>/run/node$1.log 2>&1 &
   daemons[$1]=$!

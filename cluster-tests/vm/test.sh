@@ -37,6 +37,8 @@ VM_NICS="igb igb virtio:2,disable-legacy=on,iommu_platform=on e1000e" run latest
 VM_NICS="igb virtio:4,ctrl_guest_offloads=off virtio:4" run stock modes.sh
 VM_NICS="virtio:2 virtio:2 virtio:2 virtio:2" run stock pair.sh
 VM_NICS="virtio virtio virtio virtio" run stock balance.sh
+VM_NICS="virtio igb igb virtio" run stock virtual-mac.sh
+VM_NICS="virtio e1000e igb virtio" run stock virtual-mac.sh trunk
 run stock wireguard.sh
 run stock namespace.sh ipsec
 run stock namespace.sh pppoe

@@ -32,6 +32,16 @@ pub struct VirtualAddress {
     pub address: Addr,
 }
 
+/// A MAC address that fails over with a redundancy group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct VirtualMac {
+    pub group: GroupId,
+    pub port: PortId,
+    pub mac: Mac,
+    /// False if the interface cannot receive the address. This node then uses its own, but a peer may not.
+    pub is_usable: bool,
+}
+
 /// Router advertisement settings for one interface. The advertisements offer a group's link-local address as
 /// the default gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,6 +67,7 @@ pub struct VirtualAddresses {
     pub router_adverts: Vec<RouterAdvertConfig>,
     /// The interfaces whose hosts are spread over the nodes, each with the group that balances it.
     pub balanced_ports: BTreeMap<PortId, GroupId>,
+    pub virtual_macs: Vec<VirtualMac>,
 }
 
 /// `ff02::2`, the destination of router solicitations.
@@ -74,6 +85,10 @@ impl VirtualAddresses {
             Some(VirtualAddress { group, port: port_named(name)?, address: (*address).into() })
         });
         VirtualAddresses { addresses: addresses.collect(), ..VirtualAddresses::default() }
+    }
+
+    pub(crate) fn usable_virtual_macs(&self, group: GroupId) -> impl Iterator<Item = &VirtualMac> {
+        self.virtual_macs.iter().filter(move |it| it.group == group && it.is_usable)
     }
 
     /// Returns, per interface, the destination addresses whose packets must reach the workers: the virtual
@@ -278,11 +293,12 @@ impl ActiveGroups {
 
     /// Records that `mac` claimed one of the group's addresses. `is_request` is true if the address was the
     /// source of an ARP request or neighbour solicitation, and false for any reply or advertisement. Ignored
-    /// unless `mac` is considered a peer.
+    /// unless `mac` is considered a peer, as a virtual MAC address always is.
     pub(crate) fn record_address_claimed_by_peer(
         &self,
         group: GroupId,
         mac: Mac,
+        is_virtual_mac: bool,
         is_request: bool,
         now: Now,
     ) {
@@ -290,7 +306,7 @@ impl ActiveGroups {
         let is_probe_reply = !is_request
             && load_atomic_timestamp(&timestamps.probe_sent_at)
                 .is_some_and(|at| now.ms_since(at) < PROBE_REPLY_TIMEOUT_MS);
-        if !self.check_or_learn_peer_mac(mac, is_probe_reply) {
+        if !self.check_or_learn_peer_mac(mac, is_probe_reply) && !is_virtual_mac {
             return;
         }
         store_timestamp(&timestamps.claimed_by_other_node_at, now);
@@ -389,6 +405,7 @@ mod tests {
                 virtual_address(0, "10.1.0.1"),
             ],
             balanced_ports: Default::default(),
+            virtual_macs: Vec::new(),
             router_adverts: vec![RouterAdvertConfig {
                 group,
                 port: PortId(0),

@@ -11,8 +11,8 @@ use super::soak::{SoakFeatures, wait_for_virtual_service};
 use super::traffic::ChaosTraffic;
 use crate::LabError;
 use crate::lab::{
-    BALANCE_TOML, DEFAULT_POLICY, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML, WITNESS,
-    assign_to_node, http_get,
+    BALANCE_TOML, DEFAULT_POLICY, GatewayMode, Lab, LabMember, LabSpec, Routing, VIRTUAL_GROUP_TOML,
+    VIRTUAL_MAC_TOML, WITNESS, assign_to_node, http_get,
 };
 use crate::sys::StopFlag;
 use crate::sys::deadline::{Deadline, check_failed};
@@ -63,11 +63,16 @@ impl Roles {
 
 impl ChaosCluster {
     pub(super) fn start(options: &ChaosOptions, stop: &StopFlag) -> Result<ChaosCluster, LabError> {
-        let &ChaosOptions { lab_name: ref name, is_soak, is_balanced, .. } = options;
-        let balance: &str = if is_balanced { BALANCE_TOML } else { "" };
+        let &ChaosOptions { lab_name: ref name, is_soak, gateway_mode, .. } = options;
+        let is_balanced: bool = gateway_mode == GatewayMode::Balance;
+        let group_keys: &str = match gateway_mode {
+            GatewayMode::ActiveNodeMac => "",
+            GatewayMode::Balance => BALANCE_TOML,
+            GatewayMode::VirtualMac => VIRTUAL_MAC_TOML,
+        };
         let mut soak: Option<SoakFeatures> = is_soak.then(|| SoakFeatures::new(name)).transpose()?;
         let mut policy: String =
-            format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{balance}{NAT_POLICY_TOML}");
+            format!("{DENY_LIST_TOML}{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}{group_keys}{NAT_POLICY_TOML}");
         let spec = LabSpec {
             policy: Some(policy.clone()),
             has_mixed_hooks: is_soak,
@@ -90,7 +95,10 @@ impl ChaosCluster {
             assign_to_node(&lab.client(), 1)?;
             assign_to_node(&lab.server(), 2)?;
         }
-        let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab, is_balanced)?;
+        if gateway_mode == GatewayMode::VirtualMac {
+            lab.pin_gateways_to_virtual_mac()?;
+        }
+        let mut traffic: ChaosTraffic = ChaosTraffic::start(&lab, gateway_mode)?;
         soak.iter_mut().try_for_each(|soak| soak.start_traffic(&lab, &mut traffic, stop))?;
         let cluster: ChaosCluster = ChaosCluster {
             traffic,

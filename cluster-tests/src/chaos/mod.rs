@@ -34,6 +34,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::LabError;
+use crate::lab::GatewayMode;
 use crate::policies::SeededRng;
 use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
@@ -63,8 +64,7 @@ pub struct ChaosOptions {
     pub duration: Duration,
     /// True if each round starts with the two directions on different nodes.
     pub is_asymmetric: bool,
-    /// True if the group has `balance`.
-    pub is_balanced: bool,
+    pub gateway_mode: GatewayMode,
     /// Uses both hooks and, in the pair, all features at once. Reports the resources after each round.
     pub is_soak: bool,
     /// Replaces the pair with three ECMP nodes that run this routing daemon.
@@ -80,8 +80,9 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         return ecmp::run(options, suite, stop);
     }
     let (mut reusable_cluster, mut violations, mut round_count) = (None, Vec::new(), 0);
-    for (number, round) in
-        (1_u64..).zip(rounds(seed, options.is_balanced)).skip(options.first_round.saturating_sub(1))
+    for (number, round) in (1_u64..)
+        .zip(rounds(seed, options.gateway_mode == GatewayMode::Balance))
+        .skip(options.first_round.saturating_sub(1))
     {
         if start.elapsed() >= options.duration {
             break;
@@ -126,8 +127,10 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
                 println!("{} holds all logs and states", evidence_dir.display());
                 let flag: &str = if options.is_asymmetric {
                     " --asymmetric"
-                } else if options.is_balanced {
+                } else if options.gateway_mode == GatewayMode::Balance {
                     " --balance"
+                } else if options.gateway_mode == GatewayMode::VirtualMac {
+                    " --virtual-mac"
                 } else if options.is_soak {
                     " --soak"
                 } else {

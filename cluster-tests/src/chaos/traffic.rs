@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::lab::{GatewayMonitors, Lab};
+use crate::lab::{GatewayMode, GatewayMonitors, Lab};
 use crate::sys::StallMonitor;
 use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{Netns, StopFlag};
@@ -22,6 +22,8 @@ const DENIED_SEND_INTERVAL: Duration = Duration::from_millis(50);
 const ADDRESS_RELEASE_TIME: Duration = Duration::from_millis(500);
 /// Maximum time for which two nodes may answer for the same address.
 const MAX_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(2);
+/// The same with a virtual MAC address, where only the replies to probes reveal the other node.
+const MAX_VIRTUAL_MAC_SPLIT_BRAIN_DURATION: Duration = Duration::from_secs(3);
 /// Timeout for one progress check. The check is retried until the overall timeout expires.
 const PROGRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,6 +34,7 @@ pub(super) struct ChaosTraffic {
     /// A flow to a port that the policy denies.
     denied_flow: NumberedFlow,
     address_monitors: GatewayMonitors,
+    max_split_brain_duration: Duration,
     stall_monitor: StallMonitor,
 }
 
@@ -80,7 +83,7 @@ impl PathTraffic {
 }
 
 impl ChaosTraffic {
-    pub(super) fn start(lab: &Lab, is_balanced: bool) -> Result<ChaosTraffic, LabError> {
+    pub(super) fn start(lab: &Lab, mode: GatewayMode) -> Result<ChaosTraffic, LabError> {
         let (client, server, plan) = (lab.client(), lab.server(), lab.plan());
         let address = |text: &str, port| {
             let ip: Result<IpAddr, _> = text.parse();
@@ -99,8 +102,18 @@ impl ChaosTraffic {
         ];
         let denied_flow =
             NumberedFlow::start(&client, &server, address(&plan.server.ipv4, 9)?, DENIED_SEND_INTERVAL)?;
-        let address_monitors = lab.monitor_gateways(is_balanced)?;
-        Ok(ChaosTraffic { paths, denied_flow, address_monitors, stall_monitor: StallMonitor::start() })
+        let address_monitors = lab.monitor_gateways(mode)?;
+        let max_split_brain_duration: Duration = match mode {
+            GatewayMode::VirtualMac => MAX_VIRTUAL_MAC_SPLIT_BRAIN_DURATION,
+            GatewayMode::ActiveNodeMac | GatewayMode::Balance => MAX_SPLIT_BRAIN_DURATION,
+        };
+        Ok(ChaosTraffic {
+            paths,
+            denied_flow,
+            address_monitors,
+            max_split_brain_duration,
+            stall_monitor: StallMonitor::start(),
+        })
     }
 
     pub(super) fn add_path(
@@ -179,7 +192,7 @@ impl ChaosTraffic {
                     Ok((stations.len() != 1).then(|| format!("answered by {stations:02x?}")))
                 })?;
                 let conflict_duration = monitor.longest_conflict(*address, ADDRESS_RELEASE_TIME);
-                if conflict_duration > MAX_SPLIT_BRAIN_DURATION + stall_allowance {
+                if conflict_duration > self.max_split_brain_duration + stall_allowance {
                     return Err(check_failed(format!(
                         "two nodes answered for {address} for {conflict_duration:.1?}"
                     )));

@@ -4,17 +4,32 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use serde_json::Value;
+use tidegate_dataplane::addr::Mac;
 
 use super::{Gateway, Lab, LabMember};
 use crate::LabError;
 use crate::sys::deadline::check_failed;
 use crate::sys::{Netns, StopFlag, run_in};
-use crate::traffic::{AddressMonitor, CountedClaims, PacketSocket};
+use crate::traffic::{AddressMonitor, CountedClaims, MacBytes, PacketSocket};
 
 /// The maximum number of pings to a gateway that does not respond. Each waits one second.
 const MAX_PING_ATTEMPTS: u32 = 60;
 /// Interval between probes for a virtual address.
 const ADDRESS_PROBE_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The virtual MAC address of [`VIRTUAL_MAC_TOML`].
+pub const VIRTUAL_MAC: MacBytes = [0, 0, 0x5e, 0, 1, 0x33];
+/// The key that gives the lab's redundancy group a virtual MAC address on both segments.
+pub const VIRTUAL_MAC_TOML: &str =
+    "virtual_mac = { outside = \"00:00:5e:00:01:33\", inside = \"00:00:5e:00:01:33\" }\n";
+
+/// How the hosts reach the addresses of the lab's redundancy group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GatewayMode {
+    ActiveNodeMac,
+    Balance,
+    VirtualMac,
+}
 
 /// Address monitors on the client and the server, each with that host's gateway addresses.
 pub type GatewayMonitors = [(AddressMonitor, [IpAddr; 2]); 2];
@@ -49,8 +64,8 @@ impl LabMember<'_> {
 }
 
 impl Lab {
-    /// Starts to record which nodes claim the gateway addresses. `is_balanced` says whether the group has `balance`.
-    pub fn monitor_gateways(&self, is_balanced: bool) -> Result<GatewayMonitors, LabError> {
+    /// Starts to record which nodes claim the gateway addresses.
+    pub fn monitor_gateways(&self, mode: GatewayMode) -> Result<GatewayMonitors, LabError> {
         let start = |host: Netns, segment: &str, subnet: u8, gateway: &Gateway| {
             let probe_source = (
                 Ipv4Addr::new(10, 81, subnet, 99),
@@ -61,9 +76,14 @@ impl Lab {
             let node_macs = self.plan().nodes.iter().map(|node| {
                 PacketSocket::open_sender(&Netns::new(&node.netns), segment).map(|socket| socket.mac())
             });
-            let counted = match is_balanced {
-                true => CountedClaims::BroadcastOnly,
-                false => CountedClaims::All { node_macs: node_macs.collect::<Result<_, _>>()? },
+            let node_macs: Vec<MacBytes> = node_macs.collect::<Result<_, _>>()?;
+            let counted = match mode {
+                GatewayMode::ActiveNodeMac => CountedClaims::All { node_macs },
+                GatewayMode::Balance => CountedClaims::BroadcastOnly,
+                GatewayMode::VirtualMac => CountedClaims::BySwitchPort {
+                    switch: self.segment(segment)?,
+                    ports: self.plan().nodes.iter().map(|node| node.name.clone()).zip(node_macs).collect(),
+                },
             };
             AddressMonitor::start(&host, "eth0", probe_source, &addresses, ADDRESS_PROBE_INTERVAL, &counted)
                 .map(|monitor| (monitor, addresses))
@@ -75,8 +95,22 @@ impl Lab {
         ])
     }
 
+    /// Gives the client and the server static entries for their gateways, with [`VIRTUAL_MAC`].
+    pub fn pin_gateways_to_virtual_mac(&self) -> Result<(), LabError> {
+        let gateways = &self.plan().gateways;
+        for (host, gateway) in [(self.client(), &gateways.outside), (self.server(), &gateways.inside)] {
+            for address in [&gateway.ipv4, &gateway.ipv6] {
+                host.ip(&format!(
+                    "neighbour replace {address} lladdr {} dev eth0 nud permanent",
+                    Mac(VIRTUAL_MAC)
+                ))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits until the client and the server can each ping their IPv4 and IPv6 gateways.
-    pub(super) fn wait_gateways_reachable(&self, stop: &StopFlag) -> Result<(), LabError> {
+    pub(crate) fn wait_gateways_reachable(&self, stop: &StopFlag) -> Result<(), LabError> {
         let plan = self.plan();
         let hosts = [(&plan.client, &plan.gateways.outside), (&plan.server, &plan.gateways.inside)];
         for ((host, gateway), netns) in hosts.into_iter().zip([self.client(), self.server()]) {

@@ -30,7 +30,7 @@ pub use files::{DEFAULT_POLICY, VIRTUAL_GROUP_TOML};
 pub use gateways::LabLink;
 pub use gateways::VIRTUAL_HOP;
 pub use gateways::{Gateway, VirtualGateways, has_groups};
-pub use groups::{GatewayMonitors, MemberGroupView};
+pub use groups::{GatewayMode, GatewayMonitors, MemberGroupView, VIRTUAL_MAC, VIRTUAL_MAC_TOML};
 pub use lan::{BALANCE_TOML, Lan, assign_to_node};
 pub use member::LabMember;
 pub use observe::ScrapedMetrics;

@@ -43,6 +43,9 @@ pub enum CountedClaims {
     /// Only broadcast announcements and replies to broadcast requests count. With `balance`, a standby invites
     /// single hosts and answers their unicast requests.
     BroadcastOnly,
+    /// Like `All`, for nodes with a virtual MAC address. A claim counts for the node whose switch port it enters. Each of
+    /// `ports` is that port's name, and the node's own MAC address.
+    BySwitchPort { switch: Netns, ports: Vec<(String, MacBytes)> },
 }
 
 /// The requests that a monitor sends.
@@ -94,9 +97,16 @@ impl AddressMonitor {
             build_probe(source_v4, source_v6, *address, node)
                 .map_err(|error| LabError::system("build a request for an address", error))
         };
-        let (node_macs, ignores_unicast_claims) = match counted {
-            CountedClaims::All { node_macs } => (node_macs.as_slice(), false),
-            CountedClaims::BroadcastOnly => (&[][..], true),
+        let (mut taps, ignores_unicast_claims) = (Vec::new(), *counted == CountedClaims::BroadcastOnly);
+        let node_macs: Vec<MacBytes> = match counted {
+            CountedClaims::All { node_macs } => node_macs.clone(),
+            CountedClaims::BroadcastOnly => Vec::new(),
+            CountedClaims::BySwitchPort { switch, ports } => {
+                for (name, mac) in ports {
+                    taps.push((PacketSocket::open(switch, name)?, *mac));
+                }
+                ports.iter().map(|(_, mac)| *mac).collect()
+            }
         };
         let unicast = node_macs.iter().flat_map(|mac| addresses.iter().map(|address| (Some(*mac), address)));
         let probes = Probes {
@@ -109,7 +119,7 @@ impl AddressMonitor {
         threads.spawn(
             host,
             || Ok(()),
-            move |(), stop| monitor_loop(&socket, &probes, interval, &shared, stop),
+            move |(), stop| monitor_loop(&socket, &taps, &probes, interval, &shared, stop),
         )?;
         Ok(AddressMonitor { observations, _threads: threads })
     }
@@ -165,8 +175,10 @@ fn longest_conflict(periods: &[ClaimPeriod], max_gap: Duration) -> Duration {
     merged_periods.iter().enumerate().filter_map(longest_overlap).max().unwrap_or_default()
 }
 
+/// Observes the host's `socket`, or else the `taps` on the nodes' switch ports, each with the address of its node.
 fn monitor_loop(
     socket: &PacketSocket,
+    taps: &[(PacketSocket, MacBytes)],
     probes: &Probes,
     interval: Duration,
     observations: &Mutex<Observations>,
@@ -183,9 +195,21 @@ fn monitor_loop(
                 probes.broadcast.iter().chain(unicast_probes.next()).try_for_each(|probe| socket.send(probe));
         }
         let wait = due.saturating_duration_since(now);
-        wait_for_sockets(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLIN)], wait);
+        let sockets = taps.iter().map(|(tap, _)| tap).chain([socket]);
+        wait_for_sockets(
+            &mut sockets.map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN)).collect::<Vec<_>>(),
+            wait,
+        );
         while let Ok(Some(length)) = socket.try_receive(&mut buffer) {
-            lock(observations).record_frame(&buffer[..length], Instant::now());
+            if taps.is_empty() {
+                lock(observations).record_frame(&buffer[..length], Instant::now());
+            }
+        }
+        for (tap, node_mac) in taps {
+            while let Ok(Some(length)) = tap.try_receive_ingress(&mut buffer) {
+                buffer[6..12].copy_from_slice(node_mac);
+                lock(observations).record_frame(&buffer[..length], Instant::now());
+            }
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, LinkAddr, MsgFlags, MultiHeaders, SockFlag, SockProtocol, SockType, bind, recv, send,
-    sendmmsg, socket,
+    AddressFamily, LinkAddr, MsgFlags, MultiHeaders, SockFlag, SockProtocol, SockType, bind, recv, recvfrom,
+    send, sendmmsg, socket,
 };
 
 use crate::LabError;
@@ -91,6 +91,18 @@ impl PacketSocket {
             Err(Errno::EAGAIN | Errno::EINTR) => Ok(None),
             Err(errno) => Err(errno.into()),
         }
+    }
+
+    /// Like [`PacketSocket::try_receive`], but for a switch port, whose outgoing frames have foreign source addresses.
+    pub fn try_receive_ingress(&self, buffer: &mut [u8]) -> io::Result<Option<usize>> {
+        let mut ready = [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)];
+        while poll(&mut ready, PollTimeout::ZERO)? > 0 {
+            let (length, from) = recvfrom::<LinkAddr>(self.socket.as_raw_fd(), buffer)?;
+            if from.is_some_and(|it| it.pkttype() != nix::libc::PACKET_OUTGOING) {
+                return Ok(Some(length));
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the next incoming frame, or `None` on timeout. Frames sent by this host are skipped.

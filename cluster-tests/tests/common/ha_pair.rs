@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use tidegate_lab::lab::{GatewayMonitors, LabMember, LabSpec, MemberGroupView, Routing};
+use tidegate_lab::lab::{GatewayMode, GatewayMonitors, LabMember, LabSpec, MemberGroupView, Routing};
 use tidegate_lab::traffic::{DuplexUdpFlow, EchoStreams};
 
 use super::cluster::start_cluster;
@@ -72,7 +72,7 @@ impl HaPair {
         });
         wait_in_sync(&lab);
         let (client, server) = (lab.client(), lab.server());
-        let address_monitors = lab.monitor_gateways(false).unwrap();
+        let address_monitors = lab.monitor_gateways(GatewayMode::ActiveNodeMac).unwrap();
         let interval = Duration::from_millis(250);
         let open = |address, count| lab.open_streams(address, count, interval);
         let streams = [open(lab.server_v4(7000), 80), open(lab.server_v6(7000), 20)];

@@ -94,6 +94,7 @@ mod tunnel_networks;
 mod tunnel_soak;
 mod upgrade;
 mod upgrade_examples;
+mod virtual_mac;
 mod vlans;
 mod wireguard;
 mod wireguard_guards;

@@ -1,5 +1,6 @@
 //! `[[group]]`: redundancy groups, whose virtual addresses are active on one node at a time.
 
+use crate::addr::Mac;
 use ipnet::IpNet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub struct RedundancyGroup {
     pub sends_router_adverts: bool,
     /// The interfaces whose hosts are spread over the nodes.
     pub balanced_ports: Vec<Arc<str>>,
+    /// The MAC addresses that fail over with the group, each with the name of its interface.
+    pub virtual_macs: Vec<(Arc<str>, Mac)>,
 }
 
 /// A health check of a redundancy group.
@@ -64,6 +67,10 @@ impl RedundancyGroup {
 
     pub fn address_count_on(&self, port: &str) -> usize {
         self.virtual_addresses.iter().filter(|(name, _)| **name == *port).count()
+    }
+
+    pub fn virtual_mac_on(&self, port: &str) -> Option<Mac> {
+        self.virtual_macs.iter().find(|(name, _)| **name == *port).map(|(_, mac)| *mac)
     }
 
     /// Returns the priority of the named node.

@@ -19,9 +19,10 @@ static __always_inline __u64 frame_tag_len(struct ethhdr *eth)
 	return (difference - 1) >> 61 & sizeof(struct vlan_tag);
 }
 
-static __always_inline __u32 mac_differs(const __u8 *a, const __u8 *b)
+static __always_inline int is_for_interface(struct ethhdr *eth, const __u8 *own_mac, __u32 vlan,
+					    const struct port_config *config)
 {
-	return (*(__u32 *)a ^ *(__u32 *)b) | (*(__u16 *)(a + 4) ^ *(__u16 *)(b + 4));
+	return !mac_differs(eth->h_dest, own_mac) || (config->has_virtual_macs && find_virtual_mac(eth->h_dest, vlan));
 }
 
 // Returns the port id + 1 of the interface that the frame is addressed to, or 0 if the frame must take the slow
@@ -39,7 +40,7 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 			return 0;
 		tag = *tag_position(eth);
 	} else if (!stripped.protocol) {
-		return mac_differs(eth->h_dest, config->mac) ? 0 : config->fastpath_port;
+		return is_for_interface(eth, config->mac, 0, config) ? config->fastpath_port : 0;
 	}
 	vlan = bpf_ntohs(tag.tci) & VLAN_ID_MASK;
 	entry = bpf_map_lookup_elem(&vlan_ports, &vlan);
@@ -47,7 +48,7 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 		return 0;
 	port = *entry;
 	link = bpf_map_lookup_elem(&express_macs, &port);
-	if (!link || link_vlan(link) != (tag.tci & bpf_htons(VLAN_ID_MASK)) || mac_differs(eth->h_dest, link->mac))
+	if (!link || link_vlan(link) != (tag.tci & bpf_htons(VLAN_ID_MASK)))
 		return 0;
-	return port;
+	return is_for_interface(eth, link->mac, vlan, config) ? port : 0;
 }

@@ -53,6 +53,12 @@ static __always_inline long load_bytes(struct __sk_buff *skb, __u32 offset, void
 	return bpf_skb_load_bytes(skb, offset, to, length);
 }
 
+static __always_inline void address_to_host(struct __sk_buff *skb, __u8 *own_mac)
+{
+	if (!bpf_skb_store_bytes(skb, 0, own_mac, ETH_ALEN, 0))
+		bpf_skb_change_type(skb, PACKET_HOST);
+}
+
 static __always_inline __u32 unforwardable_len(struct __sk_buff *skb, __u32 length)
 {
 	return 0;

@@ -98,10 +98,37 @@ static __always_inline int replace_vlan_tag(struct xdp_md *ctx, __u32 old_tag_le
 	return 0;
 }
 
+#ifdef MULTI_BUFFER
 static __always_inline long load_bytes(struct xdp_md *ctx, __u32 offset, void *to, __u32 length)
 {
 	return bpf_xdp_load_bytes(ctx, offset, to, length);
 }
+
+// Makes the frame one for this node, whose MAC address is `own_mac`. Invalidates all packet pointers.
+static __always_inline void address_to_host(struct xdp_md *ctx, __u8 *own_mac)
+{
+	bpf_xdp_store_bytes(ctx, 0, own_mac, ETH_ALEN);
+}
+#else
+// `offset` and `length` must be constants.
+static __always_inline long load_bytes(struct xdp_md *ctx, __u32 offset, void *to, __u32 length)
+{
+	void *data = (void *)(long)ctx->data;
+
+	if (!in_bounds(data, offset + length, (void *)(long)ctx->data_end))
+		return -1;
+	__builtin_memcpy(to, data + offset, length);
+	return 0;
+}
+
+static __always_inline void address_to_host(struct xdp_md *ctx, __u8 *own_mac)
+{
+	void *data = (void *)(long)ctx->data;
+
+	if (in_bounds(data, ETH_ALEN, (void *)(long)ctx->data_end))
+		__builtin_memcpy(data, own_mac, ETH_ALEN);
+}
+#endif
 
 // Returns the number of bytes in further buffers, if those keep a frame of `length` bytes off the fast path.
 static __always_inline __u32 unforwardable_len(struct xdp_md *ctx, __u32 length)

@@ -143,7 +143,9 @@ struct port_config {
 	// Nonzero on a veth, bridge or macvlan, where the sender chooses the position of a partial checksum.
 	__u8 has_local_senders;
 	__u8 is_bridge;
-	__u8 padding[2];
+	// Nonzero if the map `virtual_macs` has entries.
+	__u8 has_virtual_macs;
+	__u8 padding;
 	// A bitmap of the VLANs that are exempt from `nat_uses_local_addresses`. VLAN 0 means untagged.
 	__u8 vlans_without_nat[(VLAN_ID_MASK + 1) / 8];
 };

@@ -1,10 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
 // The programs of TC mode (docs/internals/packet-path.md#tc-mode). `tidegate_cut` takes the place of the XDP program
-// on the interface, and keeps the invariant of tidegate.bpf.c. The others run on the internal pair.
+// on the interface, and keeps the invariant of tidegate.bpf.c. The others run on the internal pair,
+// apart from `tidegate_host`.
 #include "port.h"
 #include "hook_tc.h"
 #include "classify.h"
+#include "virtual_mac.h"
 
 // Ethernet, IPv4 and UDP.
 #define SHORTEST_HEADERS_LEN 42
@@ -89,6 +91,7 @@ int tidegate_cut(struct __sk_buff *skb)
 	action = try_fastpath(skb, config);
 	if (action)
 		return action;
+	accept_virtual_mac(skb, config);
 	class = classify(fields(skb), stripped_vlan_tag(skb));
 	if (class == TO_SOCKET)
 		return redirect_to_pair(skb, config);
@@ -109,6 +112,20 @@ SEC("classifier")
 int tidegate_mute(struct __sk_buff *skb)
 {
 	return TC_ACT_SHOT;
+}
+
+// Runs after the XDP program on a veth, which keeps the packet type of a frame that the program has readdressed.
+SEC("classifier")
+int tidegate_host(struct __sk_buff *skb)
+{
+	__u8 destination[ETH_ALEN] __attribute__((aligned(4)));
+	__u32 zero = 0;
+	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
+
+	if (config && skb->pkt_type == PACKET_OTHERHOST && !load_bytes(skb, 0, destination, ETH_ALEN) &&
+	    !mac_differs(destination, config->mac))
+		bpf_skb_change_type(skb, PACKET_HOST);
+	return TC_ACT_UNSPEC;
 }
 
 char _license[] SEC("license") = "GPL";

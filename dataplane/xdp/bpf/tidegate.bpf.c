@@ -29,6 +29,7 @@
 #include "port.h"
 #include "hook_xdp.h"
 #include "classify.h"
+#include "virtual_mac.h"
 
 #ifdef FASTPATH
 #include "fastpath.h"
@@ -104,10 +105,11 @@ int tidegate_xdp(struct xdp_md *ctx)
 
 	if (action)
 		return action;
+	config = bpf_map_lookup_elem(&sockets, &zero);
+	accept_virtual_mac(ctx, config);
 	// The fast path reads the tag separately. If the value were kept across the fast path, the verifier would
 	// verify that code once for tagged frames and once for untagged frames.
 	stripped = stripped_vlan_tag(ctx);
-	config = bpf_map_lookup_elem(&sockets, &zero);
 	// The internal pair receives only what tc.bpf.c has classified for the sockets.
 	class = config && config->pair_frame_len ? TO_SOCKET : classify(ctx, stripped);
 	if (class == TO_SOCKET)

@@ -27,6 +27,7 @@ mod in_process;
 mod oversized;
 mod queues;
 mod recovery;
+mod virtual_macs;
 
 use crate::error::{PortError, WorkerError};
 use crate::fastpath::FastPathMaps;
@@ -53,8 +54,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tidegate_dataplane::addr::Mac;
 use tidegate_dataplane::group::ServiceEndpoint;
 use tidegate_dataplane::route::{PortId, PortSet};
+pub use virtual_macs::PortVirtualMacs;
 
 /// The settings of the interfaces' sockets and hooks.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,6 +82,8 @@ struct OpenPort {
     allmulti_socket: Option<OwnedFd>,
     /// The socket that has joined the solicited-node multicast groups of the interface's virtual addresses.
     solicited_node_socket: Option<UdpSocket>,
+    /// The sockets that keep the virtual MAC addresses in the NIC's filter.
+    unicast_filters: BTreeMap<Mac, OwnedFd>,
 }
 
 struct PortTable {
@@ -100,6 +105,7 @@ struct PortTable {
     /// The virtual addresses of each port, including ports that are not open.
     virtual_addresses: BTreeMap<PortId, BTreeSet<IpAddr>>,
     virtual_services: BTreeSet<ServiceEndpoint>,
+    virtual_macs: PortVirtualMacs,
     fastpath_ports: FastPathPorts,
 }
 
@@ -148,6 +154,7 @@ impl<P: PacketPipeline> PortManager<P> {
             local_nat_ports: PortSet::default(),
             virtual_addresses: BTreeMap::new(),
             virtual_services: BTreeSet::new(),
+            virtual_macs: PortVirtualMacs::new(),
             fastpath_ports: FastPathPorts::new(fastpath),
         };
         PortManager {
@@ -205,6 +212,7 @@ impl<P: PacketPipeline> PortManager<P> {
                 ethernet_segment,
                 allmulti_socket: None,
                 solicited_node_socket,
+                unicast_filters: BTreeMap::new(),
             },
         );
         if let Err(error) = table.sync_port_addresses(ethernet_segment.ifindex) {

@@ -98,13 +98,24 @@ pub(crate) fn bind_to_incoming_frames(
 /// Puts an interface in all-multicast mode until the returned socket is closed, which also happens when the
 /// process exits.
 pub(crate) fn enable_allmulti(ifindex: u32) -> io::Result<OwnedFd> {
+    add_membership(ifindex, libc::PACKET_MR_ALLMULTI, &[])
+}
+
+/// Makes an interface receive the frames for `mac` until the returned socket is closed.
+pub(crate) fn add_unicast_filter(ifindex: u32, mac: [u8; 6]) -> io::Result<OwnedFd> {
+    const PACKET_MR_UNICAST: libc::c_int = 3;
+    add_membership(ifindex, PACKET_MR_UNICAST, &mac)
+}
+
+fn add_membership(ifindex: u32, kind: libc::c_int, address: &[u8]) -> io::Result<OwnedFd> {
     let socket = open_packet_socket()?;
-    let membership = libc::packet_mreq {
+    let mut membership = libc::packet_mreq {
         mr_ifindex: ifindex as libc::c_int,
-        mr_type: libc::PACKET_MR_ALLMULTI as libc::c_ushort,
-        mr_alen: 0,
+        mr_type: kind as libc::c_ushort,
+        mr_alen: address.len() as libc::c_ushort,
         mr_address: [0; 8],
     };
+    membership.mr_address[..address.len()].copy_from_slice(address);
     // SAFETY: the pointer refers to an initialized `packet_mreq`, and the length argument is its size.
     let ret = unsafe {
         libc::setsockopt(

@@ -7,8 +7,10 @@ extern crate tidegate_test_macros;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
+use tidegate_dataplane::addr::Mac;
 use tidegate_xdp::fastpath::FastPathMaps;
-use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, TestRunVerdict, XdpProgram};
+use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, TestRunVerdict, VirtualMacEntry, XdpProgram};
 
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const LOCAL_ADDRESSES: &[&str] = &["10.0.0.1", "192.0.2.7", "fd00::1"];
@@ -475,5 +477,30 @@ fn only_virtual_services_and_their_errors_reach_the_kernel() {
             let results = frames(protocol, port).map(|frame| program.would_pass_to_stack(&frame).unwrap());
             assert_eq!(results, [passes; 4], "{protocol}/{port}");
         }
+    }
+}
+
+// Fails if the kernel gets a frame for the virtual MAC address unchanged, or one of another VLAN or an expired lease
+// with the interface's own address.
+#[root_test]
+fn virtual_mac_is_accepted_during_its_lease() {
+    const VIRTUAL_MAC: [u8; 6] = [0, 0, 0x5e, 0, 1, 1];
+    let mut program = load_program();
+    let mut untagged = ipv4_frame("10.0.0.1", 17, &udp_header(53));
+    untagged[..6].copy_from_slice(&VIRTUAL_MAC);
+    let (now, hour) = (Instant::now(), Duration::from_secs(3_600));
+    for (vlan, accepted_until, expected) in [
+        (0, Some(now + hour), [true, false]),
+        (5, Some(now + hour), [false, true]),
+        (5, Some(now), [false, false]),
+        (0, None, [false, false]),
+    ] {
+        let entry = VirtualMacEntry { own_mac: Mac(LOCAL_MAC), accepted_until };
+        program.set_virtual_macs(&[((vlan, Mac(VIRTUAL_MAC)), entry)].into()).unwrap();
+        let is_readdressed = [untagged.clone(), with_vlan_tag(&untagged)].map(|mut frame| {
+            assert_eq!(program.test_run(&mut frame).unwrap(), TestRunVerdict::Passed);
+            frame.starts_with(&LOCAL_MAC)
+        });
+        assert_eq!(is_readdressed, expected, "{vlan} {accepted_until:?}");
     }
 }

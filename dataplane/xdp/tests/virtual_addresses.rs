@@ -110,6 +110,7 @@ fn start_node(lab: &VethLab, active_groups: &Arc<ActiveGroups>) -> Arc<PortManag
     let virtual_addresses = Arc::new(VirtualAddresses {
         addresses: VIRTUAL_ADDRESSES.map(virtual_address).to_vec(),
         balanced_ports: Default::default(),
+        virtual_macs: Vec::new(),
         router_adverts: vec![router_advert],
     });
     let pipeline = build_pipeline(active_groups, &virtual_addresses);

@@ -51,6 +51,9 @@ pub struct GroupDetails {
     /// The ports whose hosts are spread over the nodes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub balance: Vec<String>,
+    /// The virtual MAC addresses, by port.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub virtual_mac: std::collections::BTreeMap<String, String>,
     /// Each node's role in the group.
     pub nodes: Vec<GroupNode>,
 }

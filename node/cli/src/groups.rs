@@ -104,13 +104,18 @@ fn print_group(list: GroupList, id: u8, output: OutputFormat) -> CommandResult {
     } else {
         ""
     };
-    print_fields(&[
-        ("group", group.id.to_string()),
-        ("addresses", format_addresses(&group)),
+    let mut fields = vec![("group", group.id.to_string()), ("addresses", format_addresses(&group))];
+    if !group.virtual_mac.is_empty() {
+        let macs: Vec<String> =
+            group.virtual_mac.iter().map(|(port, mac)| format!("{mac} ({port})")).collect();
+        fields.push(("virtual MAC", macs.join(", ")));
+    }
+    fields.extend([
         ("active node", format!("{}{split_brain_note}", or_dash(group.active_node.as_deref()))),
         ("cause", format_active_node_cause(&group)),
         ("claim number", group.active_node_generation.to_string()),
-    ])?;
+    ]);
+    print_fields(&fields)?;
     print("\n")?;
     print_table(&["NODE", "PRIORITY", "ROLE", "IN SYNC", "PROBLEMS"], group.nodes.iter().map(node_row))?;
     if !group.balance.is_empty() {

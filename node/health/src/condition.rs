@@ -188,6 +188,11 @@ pub enum Condition {
     NotOnPreferredNode(String),
     /// A standby of a group with `balance` carries no hosts.
     NotSharing(String),
+    /// An interface cannot receive its group's `virtual_mac`, so this node announces its own MAC address there.
+    VirtualMacUnused {
+        port: String,
+        reason: String,
+    },
     /// The node is drained.
     Drained,
     /// An operator ran `node drain --yes` while no other node was reachable.
@@ -638,6 +643,15 @@ impl Condition {
             Self::NotSharing(text) => {
                 reported("not_sharing", Note, Nothing, text, "run `tidegate group show ID`")
             }
+            Self::VirtualMacUnused { port, reason } => own(
+                "virtual_mac_unused",
+                Note,
+                Nothing,
+                &format!(
+                    "interface {port} uses its own MAC address instead of the virtual one, because {reason}"
+                ),
+                "use a NIC, a bond or a VLAN on either, or remove the port from `virtual_mac`",
+            ),
             Self::Drained => own(
                 "node_drained",
                 Note,

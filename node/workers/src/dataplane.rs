@@ -13,7 +13,7 @@ use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_xdp::error::WorkerError;
 use tidegate_xdp::fastpath::FastPathMaps;
 use tidegate_xdp::port::{PortSelector, PortSpec};
-use tidegate_xdp::ports::{PortManager, PortSettings};
+use tidegate_xdp::ports::{PortManager, PortSettings, PortVirtualMacs};
 use tidegate_xdp::process_port::{FarEndWaker, InProcessPort, InProcessPortMacs};
 use tidegate_xdp::queue::PortQueue;
 use tidegate_xdp::socket::SocketMode;
@@ -181,6 +181,10 @@ pub trait PortControl: Send + Sync + 'static {
         let _ = addresses;
         Ok(())
     }
+    /// Replaces the virtual MAC addresses. Returns the ports that cannot use theirs, each with the reason.
+    fn set_virtual_macs(&self, _macs: PortVirtualMacs) -> BTreeMap<PortId, String> {
+        BTreeMap::new()
+    }
     /// Opens an in-process port, whose packets are exchanged with `far_end` instead of a NIC. The port lasts
     /// as long as the workers run.
     fn open_in_process_port(
@@ -330,6 +334,10 @@ impl PortControl for XdpPortControl {
 
     fn set_virtual_addresses(&self, addresses: BTreeMap<PortId, BTreeSet<IpAddr>>) -> Result<(), String> {
         self.0.set_virtual_addresses(addresses).map_err(|e| e.to_string())
+    }
+
+    fn set_virtual_macs(&self, macs: PortVirtualMacs) -> BTreeMap<PortId, String> {
+        self.0.set_virtual_macs(macs)
     }
 
     fn open_in_process_port(

@@ -8,6 +8,7 @@ use crate::report::DiagnosticCollector;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tidegate_rules::addr::Mac;
 use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
 use tidegate_rules::{HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
 use toml::de::{DeTable, DeValue};
@@ -20,6 +21,7 @@ const HOLD_DOWN_S_DEFAULT: u32 = 10;
 #[derive(Default)]
 struct SeenIdsAndAddresses {
     services: std::collections::BTreeSet<String>,
+    virtual_macs: Vec<Mac>,
     text_offsets_by_group_id: BTreeMap<u32, usize>,
     /// The virtual addresses. Link-local ones are also keyed by interface, because the same address can be
     /// used on each link.
@@ -76,12 +78,15 @@ fn parse_group(
         monitors: parse_monitors(&section, seen, &virtual_addresses, r),
         sends_router_adverts: section.boolean("advertise", r).unwrap_or(false),
         balanced_ports: super::balance::parse_balanced_ports(&section, r),
+        virtual_macs: Vec::new(),
         virtual_addresses,
     };
+    let virtual_macs = super::virtual_macs::parse_virtual_macs(&section, &group, &seen.virtual_macs, r);
+    seen.virtual_macs.extend(virtual_macs.iter().map(|(_, mac)| *mac));
     if group.sends_router_adverts {
         check_router_advertisement_sources(&section, &group, r);
     }
-    Some(RedundancyGroup { id: id?, ..group })
+    Some(RedundancyGroup { id: id?, virtual_macs, ..group })
 }
 
 fn parse_group_id(

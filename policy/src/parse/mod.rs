@@ -22,5 +22,6 @@ pub(crate) mod services;
 pub(crate) mod tcp;
 pub(crate) mod timeouts;
 pub(crate) mod uplinks;
+mod virtual_macs;
 pub(crate) mod virtual_services;
 pub(crate) mod wireguard;

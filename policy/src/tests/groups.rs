@@ -225,3 +225,47 @@ fn balance_rejects_what_cannot_work() {
         assert!(found[0].contains("`balance`") && found[0].contains(expected), "{found:?}");
     }
 }
+
+/// Fails if a release derives another address, which would cut off the hosts with static entries.
+#[test]
+fn virtual_mac_is_derived_or_given() {
+    let group = "[[group]]\nid = 1\naddresses = { inside = ['10.0.2.1', 'fe80::1'], dmz = '10.0.3.1' }\nbalance = 'dmz'\n";
+    for (value, expected) in [
+        ("['inside']", "02:c6:b0:0b:7c:48"),
+        ("'inside'", "02:c6:b0:0b:7c:48"),
+        ("{ inside = 'auto' }", "02:c6:b0:0b:7c:48"),
+        ("{ inside = '00:00:5e:00:01:33' }", "00:00:5e:00:01:33"),
+        ("{ inside = '00-00-5E-00-01-33' }", "00:00:5e:00:01:33"),
+        ("{ inside = '0000.5e00.0133' }", "00:00:5e:00:01:33"),
+    ] {
+        let file = check(&format!("{group}virtual_mac = {value}"), "p").parsed_policy.unwrap();
+        assert_eq!(file.groups[0].virtual_mac_on("inside").unwrap().to_string(), expected);
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
+    }
+}
+
+#[test]
+fn virtual_mac_rejects_what_cannot_work() {
+    let second_group = "{ inside = '02:00:00:00:00:01' }\n[[group]]\nid = 2\naddresses.dmz = '10.0.3.1'\nvirtual_mac.dmz = '0200.0000.0001'";
+    for (value, expected) in [
+        ("['dmz']", "has no address there"),
+        ("['inside', 'inside']", "more than once"),
+        ("['inside']\nbalance = ['inside']", "it is in `balance`"),
+        ("{ inside = '01:00:5e:00:00:12' }", "not a unicast address"),
+        ("{ inside = '00:00:00:00:00:00' }", "not a unicast address"),
+        ("{ inside = '00:00:5e:00:01' }", "not a MAC address"),
+        ("{ inside = '+0:00:5e:00:01:33' }", "not a MAC address"),
+        ("{ inside = '' }", "not a MAC address"),
+        ("{ inside = 51 }", "not a string"),
+        ("true", "names no port"),
+        ("{}", "names no port"),
+        ("[]", "is empty"),
+        (second_group, "another group uses"),
+    ] {
+        let found = group_diagnostics(&format!("addresses.inside = '10.0.2.1'\nvirtual_mac = {value}"));
+        assert!(
+            matches!(&found[..], [it] if it.contains("`virtual_mac`") && it.contains(expected)),
+            "{found:?}"
+        );
+    }
+}

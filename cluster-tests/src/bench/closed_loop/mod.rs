@@ -19,12 +19,13 @@ use ForwarderKind::{BareRedirect, Conntrack, TcMode, Tidegate};
 
 pub const NAME: &str = "closed_loop";
 const KINDS: [ForwarderKind; 4] = [Tidegate, Conntrack, TcMode, BareRedirect];
-const SMALL: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false };
+const SMALL: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_virtual_mac: false };
 /// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
-const CASES: [(&str, RingLoad, Option<f64>); 4] = [
+const CASES: [(&str, RingLoad, Option<f64>); 5] = [
     ("1k", SMALL, Some(4.5)),
     ("1M scattered", RingLoad { flows: 1_000_000, ..SMALL }, Some(3.0)),
     ("1k, NAT", RingLoad { has_nat: true, ..SMALL }, None),
+    ("1k, virtual MAC", RingLoad { has_virtual_mac: true, ..SMALL }, None),
     ("1k, 1514 bytes", RingLoad { frame_len: 1_514, ..SMALL }, Some(3.0)),
 ];
 const PLACEMENTS: [(usize, &str); 2] =

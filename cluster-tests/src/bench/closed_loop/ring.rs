@@ -12,7 +12,7 @@ use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, mis
 use crate::bench::netfilter::add_nft_rules;
 use crate::bench::receive_thread::ReceiveThread;
 use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
-use crate::lab::Lab;
+use crate::lab::{Lab, VIRTUAL_GROUP_TOML, VIRTUAL_MAC, VIRTUAL_MAC_TOML};
 use crate::sys::{Netns, StopFlag, run_in};
 use crate::traffic::PacketSocket;
 
@@ -35,6 +35,8 @@ pub struct RingLoad {
     pub flows: u32,
     pub frame_len: usize,
     pub has_nat: bool,
+    /// True if the hosts send to a virtual MAC address where the forwarder is Tidegate.
+    pub has_virtual_mac: bool,
 }
 
 pub struct Ring {
@@ -53,8 +55,16 @@ impl Ring {
     /// Creates the lab, and establishes all flows in both directions.
     pub fn start(kind: ForwarderKind, load: RingLoad, stop: &StopFlag) -> Result<Ring, LabError> {
         let capacity = (load.flows + load.flows / 3).max(10_000);
-        let policy = if load.has_nat { SNAT_POLICY_TOML } else { "" };
-        let mut forwarder = ForwarderLab::start_with_policy(kind, capacity, policy, stop)?;
+        let has_virtual_mac: bool =
+            load.has_virtual_mac && matches!(kind, ForwarderKind::Tidegate | ForwarderKind::TcMode);
+        let mut policy: String = if load.has_nat { SNAT_POLICY_TOML } else { "" }.to_owned();
+        if has_virtual_mac {
+            policy += &format!("{VIRTUAL_GROUP_TOML}{VIRTUAL_MAC_TOML}");
+        }
+        let mut forwarder = ForwarderLab::start_with_policy(kind, capacity, &policy, stop)?;
+        if has_virtual_mac {
+            forwarder.lab().wait_gateways_reachable(stop)?;
+        }
         let node = forwarder.lab().node();
         let mut node_pids = Vec::from_iter(find_ksoftirqd(FORWARDER_CPU)?);
         match kind {
@@ -67,7 +77,7 @@ impl Ring {
             _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
         }
         let lab = forwarder.lab();
-        let mut hosts = attach_hosts(lab, BenchFlows::through_lab(load.flows))?;
+        let mut hosts = attach_hosts(lab, BenchFlows::through_lab(load.flows), has_virtual_mac)?;
         let mut host_pids = Vec::new();
         for (host, port) in [(lab.client(), "outside"), (lab.server(), "inside")] {
             host_pids.push(ReceiveThread::start(&host, "eth0")?.pid);
@@ -166,8 +176,10 @@ impl Ring {
     }
 }
 
-fn attach_hosts(lab: &Lab, flows: BenchFlows) -> Result<Ebpf, LabError> {
+fn attach_hosts(lab: &Lab, flows: BenchFlows, has_virtual_mac: bool) -> Result<Ebpf, LabError> {
+    let [a, b, c, d, e, f] = if has_virtual_mac { VIRTUAL_MAC } else { [0; 6] };
     let mut programs = EbpfLoader::new()
+        .override_global("GATEWAY_MAC", &u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]), true)
         .override_global("CLIENT_BASE", &u32::from(flows.client_base), true)
         .override_global("SERVER", &u32::from(flows.server), true)
         .override_global("SERVER_PORT", &u32::from(flows.server_port), true)

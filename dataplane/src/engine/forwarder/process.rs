@@ -145,9 +145,10 @@ impl Forwarder {
             return Err(Verdict::Drop(DropReason::NoZone));
         };
         let data = frame.data();
-        if data.len() >= 6 && data[..6] != info.mac.0 {
+        if data.len() >= 6 && data[..6] != info.mac.0 && !self.accept_virtual_mac(frame, info.mac, now) {
             return Err(self.forward_multicast(state, frame, batch_index, now));
         }
+        let data = frame.data();
         let options = ParseOptions { accepts_partial_checksums: info.accepts_partial_checksums };
         let mut packet: Packet = match packet::parse(data, options) {
             Ok(packet) => packet,

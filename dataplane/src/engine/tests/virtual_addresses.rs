@@ -1,6 +1,7 @@
 //! Tests for virtual addresses: the replies that the active node sends, and that a standby sends none.
 
 mod sharing;
+mod virtual_mac;
 
 use super::*;
 use crate::group::{ActiveGroups, GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
@@ -36,6 +37,7 @@ fn default_addresses() -> VirtualAddresses {
             virtual_address(OUT, "fd01::fe"),
         ],
         balanced_ports: Default::default(),
+        virtual_macs: Vec::new(),
         router_adverts: vec![router],
     }
 }

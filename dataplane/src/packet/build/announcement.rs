@@ -87,6 +87,17 @@ pub fn address_request(out: &mut [u8], address: Addr, sender: Option<Addr>, own_
     )
 }
 
+/// Writes the broadcast from which switches learn where `mac` is: an IEEE 802.2 XID response, which hosts ignore and ARP
+/// rate limits do not count.
+pub fn switch_update(out: &mut [u8], mac: Mac) -> Option<usize> {
+    let frame = out.first_chunk_mut::<60>()?;
+    frame.fill(0);
+    frame[..6].fill(0xff);
+    frame[6..12].copy_from_slice(&mac.0);
+    frame[12..20].copy_from_slice(&[0, 6, 0, 1, 0xaf, 0x81, 1, 0]);
+    Some(frame.len())
+}
+
 /// Writes an ARP frame. `macs` holds the source and destination MAC addresses.
 fn write_arp_frame(
     out: &mut [u8],

@@ -12,7 +12,7 @@ mod reset;
 
 pub use announcement::{
     DEPRECATED_PREFIX_LIFETIME_S, GratuitousArpKind, RouterAdvertisement, address_request, arp_reply,
-    gratuitous_arp, neighbour_advertisement, router_advertisement,
+    gratuitous_arp, neighbour_advertisement, router_advertisement, switch_update,
 };
 pub use fragments::{FragmentWriter, ipv4_fragments};
 pub use icmp_error::{IcmpErrorKind, icmp_error};

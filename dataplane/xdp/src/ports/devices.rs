@@ -95,6 +95,8 @@ impl PortTable {
     /// Writes the virtual addresses and NAT exemptions of all ports on a device or native bond to the
     /// XDP programs that serve those ports.
     pub(super) fn sync_port_addresses(&mut self, ifindex: u32) -> Result<(), PortError> {
+        // The next call of `set_virtual_macs` reports a failure.
+        self.sync_virtual_macs(ifindex);
         let mut vlans_without_nat: Vec<u16> = Vec::new();
         let mut addresses: BTreeSet<VlanAddress> = BTreeSet::new();
         for (port, open) in
@@ -114,11 +116,17 @@ impl PortTable {
         })
     }
 
+    /// Returns the ifindexes of the devices and native bonds that have an open port.
+    pub(super) fn open_segments(&self) -> BTreeSet<u32> {
+        self.open_ports.values().map(|open| open.ethernet_segment.ifindex).collect()
+    }
+
     /// Updates the programs of all open ports, even after a failure, and returns the first error.
     pub(super) fn sync_all_port_addresses(&mut self) -> Result<(), PortError> {
-        let devices: BTreeSet<u32> =
-            self.open_ports.values().map(|open| open.ethernet_segment.ifindex).collect();
-        devices.into_iter().map(|device| self.sync_port_addresses(device)).fold(Ok(()), Result::and)
+        self.open_segments()
+            .into_iter()
+            .map(|device| self.sync_port_addresses(device))
+            .fold(Ok(()), Result::and)
     }
 }
 

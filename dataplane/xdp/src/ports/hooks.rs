@@ -62,7 +62,10 @@ impl PortTable {
 
     /// Counts an attempt to move an interface from TC mode to native XDP. Returns a reason if there were too many.
     fn limit_native_attempts(&mut self, info: &InterfaceInfo) -> Option<TcModeReason> {
-        TcHook::ingress(info).own_program_id()?;
+        // Beside the XDP program, a TC program serves only the virtual MAC addresses.
+        TcHook::ingress(info)
+            .own_program_id()
+            .filter(|_| !matches!(program::find_own_program(info), Ok(Some(_))))?;
         let history = self.repair_history_by_ifindex.entry(info.ifindex).or_default();
         (!history.native_xdp_retry_limiter.try_acquire(Instant::now())).then(|| {
             TcModeReason::temporary(

@@ -25,6 +25,7 @@ pub(super) struct ProgramConfig {
     pub(super) has_services: bool,
     pub(super) has_local_senders: bool,
     pub(super) is_bridge: bool,
+    pub(super) has_virtual_macs: bool,
     pub(super) vlans_without_nat: [u128; 32],
 }
 
@@ -45,6 +46,7 @@ impl ProgramConfig {
         out[43] = u8::from(self.has_services);
         out[44] = u8::from(self.has_local_senders);
         out[45] = u8::from(self.is_bridge);
+        out[46] = u8::from(self.has_virtual_macs);
         out[48..].copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
         out
     }

@@ -21,6 +21,7 @@ pub(crate) mod fastpath;
 mod mode;
 mod tc_mode;
 mod variant;
+mod virtual_macs;
 mod vlan_tags;
 
 pub use addresses::VlanAddress;
@@ -28,6 +29,7 @@ pub use detach::detach;
 pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces, detach_tc, detach_xdp};
 pub use mode::{Hook, SERVICE_LINK_ALIAS};
 pub(crate) use mode::{TcModeReason, native_mode_blocker, tc_mode_advantage};
+pub use virtual_macs::{VirtualMacEntries, VirtualMacEntry};
 
 use crate::error::PortError;
 use crate::internal_pair;
@@ -154,6 +156,9 @@ pub struct XdpProgram {
     local_addresses: AddressMaps<IpAddr>,
     virtual_addresses: AddressMaps<VlanAddress>,
     virtual_services: AddressMaps<ServiceEndpoint>,
+    virtual_macs: VirtualMacEntries,
+    /// True while the TC program `tidegate_host` follows the XDP program.
+    has_host_program: bool,
     /// The program that this one replaced, kept for a rollback until `commit` is called.
     replaced_program: Option<(ProgramFd, XdpMode)>,
 }
@@ -200,6 +205,8 @@ impl XdpProgram {
                 max_per_family: SERVICE_ENDPOINTS_MAX,
                 installed_addresses: BTreeSet::new(),
             },
+            virtual_macs: VirtualMacEntries::new(),
+            has_host_program: false,
             replaced_program: None,
         };
         program.set_local_addresses(local_addresses)?;

@@ -79,6 +79,25 @@ impl XdpProgram {
             .map_or(Ok(()), |reason| Err(PortError::LoadFailed { reason, permission_denied: false }))
     }
 
+    /// Attaches or removes `tidegate_host`. Without it, the kernel drops the frames for a virtual MAC address that the
+    /// XDP program passes on a veth.
+    pub(crate) fn update_host_program(&mut self, device: &InterfaceInfo) -> Result<(), PortError> {
+        let is_needed: bool = self.config.has_virtual_macs
+            && self.tc_program.is_none()
+            && device.link_kind.as_deref() == Some("veth");
+        match (self.has_host_program, is_needed) {
+            (false, true) => attach_to_hook(
+                TcHook::ingress(device),
+                device,
+                &self.load_basic_tc_program("tidegate_host")?,
+            )?,
+            (true, false) => _ = super::detach_tc(device)?,
+            _ => {}
+        }
+        self.has_host_program = is_needed;
+        Ok(())
+    }
+
     /// Returns why the interface is in TC mode, or `None` in native mode.
     pub(crate) fn tc_mode_reason(&self) -> Option<&TcModeReason> {
         self.tc_program.as_ref().map(|it| &it.reason)

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tidegate_api::ReadinessIssue;
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
+use tidegate_dataplane::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses, VirtualMac};
 use tidegate_dataplane::packet::build::DEPRECATED_PREFIX_LIFETIME_S;
 use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
@@ -203,6 +203,9 @@ impl MonitorAndPrefixHistory {
             addresses.balanced_ports.extend(
                 group.balanced_ports.iter().filter_map(|name| Some((inputs.port_id(name)?, group.id))),
             );
+            addresses.virtual_macs.extend(group.virtual_macs.iter().filter_map(|(name, mac)| {
+                Some(VirtualMac { group: group.id, port: inputs.port_id(name)?, mac: *mac, is_usable: true })
+            }));
             if group.sends_router_adverts {
                 addresses.router_adverts.extend(self.build_router_adverts(group, inputs));
             }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `health` | Evaluates each group's monitors against the interfaces, neighbours and routes |
 //! | `reconcile` | Keeps those inputs current, and sends the virtual addresses to the engines and interfaces |
+//! | `virtual_macs` | Lets the interfaces receive the virtual MAC addresses |
 //! | `standalone` | Activates groups on a standalone node |
 //! | `manager` | Runs the election on the heartbeat thread |
 //! | `notify` | Runs a command when this node becomes active or standby |
@@ -27,6 +28,7 @@ mod preferred_node;
 mod reconcile;
 pub(crate) mod report;
 mod standalone;
+mod virtual_macs;
 
 pub(crate) use health::watched_gateways;
 pub(crate) use manager::GroupManager;
@@ -47,6 +49,7 @@ use tidegate_health::route_failover::RouteHandover;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
 use tidegate_sync::groups::{ElectionInputs, GroupAdvert, GroupStatus, QuorumDecision, SharingState};
 use tokio::sync::watch;
+use virtual_macs::VirtualMacState;
 
 /// Time after which heartbeats omit a forwarding advertisement that has not been renewed. The ready file of a
 /// stalled daemon expires at the same time, and peers must not leave the traffic to it.
@@ -158,6 +161,7 @@ pub(crate) struct RedundancyState {
     pub(crate) relayed_groups: watch::Sender<Vec<GroupId>>,
     drain_state: DrainState,
     address_conflicts: ConflictTracker,
+    virtual_macs: VirtualMacState,
     group_change_notifier: GroupChangeNotifier,
 }
 
@@ -174,6 +178,7 @@ impl RedundancyState {
             relayed_groups: watch::Sender::default(),
             drain_state: DrainState::load(&config.cluster.state_directory),
             address_conflicts: ConflictTracker::default(),
+            virtual_macs: VirtualMacState::default(),
             group_change_notifier: GroupChangeNotifier::new(config),
         })
     }

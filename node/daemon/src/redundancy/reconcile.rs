@@ -46,7 +46,8 @@ pub(crate) async fn run_groups(
     };
     tokio::join!(
         redundancy.group_change_notifier.run_notify_commands(notify_context, announce),
-        run_reconciler(&core, &redundancy, &runtimes)
+        run_reconciler(&core, &redundancy, &runtimes),
+        redundancy.renew_virtual_macs(&core)
     );
 }
 
@@ -67,6 +68,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
     let (mut memberships, mut drain_updates) =
         (core.membership.subscribe_to_cluster_handle(), redundancy.drain_state.watch_yield_reasons());
     let mut comparisons = redundancy.readiness_comparison.subscribe();
+    let (mut configured_macs, mut mac_problems) = (Vec::new(), redundancy.virtual_macs.problems.subscribe());
     let mut tick = tokio::time::interval(HEALTH_MONITOR_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut history, mut installed_addresses, mut standalone) =
@@ -94,7 +96,15 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             services: &core.followers.evaluate(groups, &active_groups, &comparison, core.clock.now()),
             now: core.clock.now(),
         };
-        let local = history.evaluate_groups(groups, &inputs);
+        let mut local = history.evaluate_groups(groups, &inputs);
+        if configured_macs != local.virtual_addresses.virtual_macs {
+            configured_macs.clone_from(&local.virtual_addresses.virtual_macs);
+            redundancy.configure_virtual_macs(core, &configured_macs).await;
+        }
+        let problems = mac_problems.borrow_and_update().clone();
+        for entry in &mut Arc::make_mut(&mut local.virtual_addresses).virtual_macs {
+            entry.is_usable = !problems.contains_key(&entry.port);
+        }
         if installed_addresses.as_ref() != Some(&local.virtual_addresses)
             && install_virtual_addresses(core, &local.virtual_addresses).await
         {
@@ -124,6 +134,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             _ = policies.changed() => {}
             _ = drain_updates.changed() => {}
             _ = comparisons.changed() => {}
+            _ = mac_problems.changed() => {}
             () = core.followers.state_changed.notified() => {}
             _ = memberships.changed() => {}
         }

@@ -47,6 +47,11 @@ pub(crate) fn group_list(
             split_brain_possible: election.quorum_decision == QuorumDecision::PossibleSplitBrain
                 || election.is_active_without_quorum(),
             balance: group.balanced_ports.iter().map(ToString::to_string).collect(),
+            virtual_mac: group
+                .virtual_macs
+                .iter()
+                .map(|(port, mac)| (port.to_string(), mac.to_string()))
+                .collect(),
             nodes: report_group_nodes(core, group, &local, &comparison, &election, view),
         }
     });
@@ -223,6 +228,9 @@ pub(crate) fn conditions(
             )))
         }));
     }
+    conditions.extend(redundancy.virtual_macs.problems.borrow().iter().map(|(port, reason)| {
+        Condition::VirtualMacUnused { port: port_name(core, *port), reason: reason.clone() }
+    }));
     let excused = core
         .followers
         .standings(core.clock.now())

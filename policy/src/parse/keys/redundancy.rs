@@ -38,6 +38,10 @@ crate::table_keys! {
         /// The ports whose hosts are [spread over the healthy nodes](../operating/active-active.md#one-gateway-address).
         /// Each needs 1 to 16 of the group's `addresses`, and only one group can balance it.
         "balance": Texts("port names"), Optional, format 10;
+        /// The ports on which a [MAC address fails over](../operating/failover.md#virtual-mac-addresses) with the group.
+        /// Each needs one of the group's `addresses`, and must not be in its `balance`. In a list, or with `"auto"`, the MAC
+        /// address is derived from the port's name and the group's first address there. No two groups can share one.
+        "virtual_mac": AnyOf(&[Texts("port names"), Map("port name", &Text("MAC address or `\"auto\"`"))]), Optional, format 11;
     }
 
     /// Each monitor has one of these keys, as in `monitors = [{ port = "uplink" }]`.

@@ -2,6 +2,7 @@
 //! node takes over a redundancy group, and periodic router advertisements. Only the first worker sends them.
 
 use super::sharing::InvitationWalk;
+use super::virtual_mac::SwitchUpdates;
 use super::{ROUTER_LIFETIME_S, VirtualAddressState, write_router_advert};
 use crate::addr::Mac;
 use crate::engine::{Forwarder, ShardState};
@@ -62,6 +63,7 @@ pub(super) struct AnnouncementProgress {
     /// True if these rounds only repeat earlier ones, so they must not recall any host.
     is_periodic: bool,
     invitation_walk: Option<InvitationWalk>,
+    switch_updates: SwitchUpdates,
 }
 
 impl AnnouncementProgress {
@@ -80,6 +82,7 @@ impl AnnouncementProgress {
             recall_number: 0,
             is_periodic: false,
             invitation_walk: None,
+            switch_updates: SwitchUpdates::default(),
         }
     }
 }
@@ -107,9 +110,9 @@ pub(super) fn rebuild_announcement_progress(
             .balanced_ports
             .iter()
             .all(|(port, it)| *it != group || after.balanced_ports.get(port) == Some(it));
-        let unchanged = existing
-            .iter()
-            .find(|progress| progress.group == group && same_addresses && same_routers && is_still_balanced);
+        let same_macs: bool = before.usable_virtual_macs(group).eq(after.usable_virtual_macs(group));
+        let is_unchanged: bool = same_addresses && same_routers && same_macs && is_still_balanced;
+        let unchanged = existing.iter().find(|progress| progress.group == group && is_unchanged);
         // Address indices may have shifted, so restart the current round.
         unchanged.map_or(AnnouncementProgress::new(group, 0, Now(0)), |progress| AnnouncementProgress {
             next_address_index: 0,
@@ -192,8 +195,14 @@ impl Forwarder {
             (progress.started_at, progress.next_round, progress.next_address_index) = (now, 0, 0);
         }
         if has_link_changed {
-            progress.next_router_advert_at = now;
+            (progress.next_router_advert_at, progress.switch_updates) = (now, SwitchUpdates::default());
         }
+        self.update_switches(
+            progress.group,
+            &mut progress.switch_updates,
+            OUTBOX_SLOTS_RESERVED_FOR_REPLIES,
+            now,
+        );
         if let Some(&(due_ms, round)) = ROUNDS.get(progress.next_round)
             && now.ms_since(progress.started_at) >= due_ms
         {
@@ -299,9 +308,10 @@ impl Forwarder {
         }
         for &gateway in gateways {
             if !self.is_virtual_address_on(entry.port, gateway) {
-                let is_sent = self.outbox.push(entry.port, |out| {
-                    build::address_request(out, gateway, Some(entry.address), routes.port(entry.port)?.mac)
-                });
+                let mac: Option<Mac> = self.virtual_addresses.gateway_mac(state, entry.group, entry.port);
+                let is_sent = self
+                    .outbox
+                    .push(entry.port, |out| build::address_request(out, gateway, Some(entry.address), mac?));
                 state.counters.virtual_address_announcements += u64::from(is_sent);
             }
         }
@@ -315,7 +325,7 @@ impl Forwarder {
         entry: &VirtualAddress,
         host: Option<Mac>,
     ) {
-        let Some(own_mac) = state.routes.port(entry.port).map(|info| info.mac) else { return };
+        let Some(mac) = self.virtual_addresses.gateway_mac(state, entry.group, entry.port) else { return };
         let arp_forms: &[Option<GratuitousArpKind>] = match entry.address.is_v4() {
             // Android's filter passes a unicast reply, but no broadcast. Such a host would miss the recall.
             true if host.is_some() => &[Some(GratuitousArpKind::Request)],
@@ -325,10 +335,10 @@ impl Forwarder {
         for form in arp_forms {
             let is_sent: bool = self.outbox.push(entry.port, |out| {
                 let length: usize = match form {
-                    Some(form) => build::gratuitous_arp(out, entry.address, own_mac, *form),
-                    None => build::neighbour_advertisement(out, entry.address, own_mac, None, true),
+                    Some(form) => build::gratuitous_arp(out, entry.address, mac, *form),
+                    None => build::neighbour_advertisement(out, entry.address, mac, None, true),
                 }?;
-                host.into_iter().for_each(|mac| out[..6].copy_from_slice(&mac.0));
+                host.into_iter().for_each(|host| out[..6].copy_from_slice(&host.0));
                 Some(length)
             });
             state.counters.virtual_address_announcements += u64::from(is_sent);
@@ -342,14 +352,16 @@ impl Forwarder {
         router: &RouterAdvertConfig,
         lifetime_s: u16,
     ) -> bool {
-        let Some(own_mac) = state.routes.port(router.port).map(|info| info.mac) else { return true };
+        let Some(mac) = self.virtual_addresses.gateway_mac(state, router.group, router.port) else {
+            return true;
+        };
         if self.outbox.free_packet_slots() <= OUTBOX_SLOTS_RESERVED_FOR_REPLIES {
             return false;
         }
         let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, router.port);
-        let sent = self.outbox.push(router.port, |out| {
-            write_router_advert(out, router, own_mac, has_mac_option, lifetime_s, None)
-        });
+        let sent = self
+            .outbox
+            .push(router.port, |out| write_router_advert(out, router, mac, has_mac_option, lifetime_s, None));
         state.counters.virtual_address_announcements += u64::from(sent);
         true
     }

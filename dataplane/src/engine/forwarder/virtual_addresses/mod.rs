@@ -8,6 +8,7 @@
 mod announce;
 mod port_probes;
 mod sharing;
+mod virtual_mac;
 
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
@@ -239,7 +240,7 @@ impl Forwarder {
         let verdict = match message {
             None => None,
             Some(OnLinkControlMessage::AddressReply { address, mac }) => {
-                self.handle_address_claim(state, port, address, mac, false, now).or_else(|| {
+                self.handle_address_claim(state, frame, address, mac, false, now).or_else(|| {
                     // Gateways answer the requests that accompany an announcement.
                     let recipient = OnLinkControlMessage::reply_recipient(frame.data())?;
                     self.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
@@ -247,7 +248,7 @@ impl Forwarder {
             }
             Some(OnLinkControlMessage::AddressRequest { target, requester }) => {
                 let claim = requester.address.and_then(|address| {
-                    self.handle_address_claim(state, port, address, requester.mac, true, now)
+                    self.handle_address_claim(state, frame, address, requester.mac, true, now)
                 });
                 claim.or_else(|| self.answer_address_resolution(state, port, target, requester, now))
             }
@@ -275,7 +276,10 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         let (_, entry) = self.virtual_addresses.find_on_port(port, target)?;
-        if !self.virtual_addresses.is_active(&entry, now) {
+        // A switch may reflect this node's own probe. The reply would look like that of a second active node.
+        let is_reflected: bool = self.virtual_addresses.usable_virtual_mac(entry.group, port).is_some()
+            && state.routes.ports().any(|info| info.mac == requester.mac);
+        if is_reflected || !self.virtual_addresses.is_active(&entry, now) {
             return Some(DROP_WITHOUT_REPLY);
         }
         if requester.address.is_none() {
@@ -285,22 +289,32 @@ impl Forwarder {
                 now,
             );
         }
-        self.reply_with_own_mac(state, &entry, requester)
+        self.reply_with_gateway_mac(state, &entry, requester)
     }
 
-    fn reply_with_own_mac(
+    fn reply_with_gateway_mac(
         &mut self,
         state: &mut ShardState,
         entry: &VirtualAddress,
         requester: NeighbourRequester,
     ) -> Option<Verdict> {
-        let (own_mac, target) = (state.routes.port(entry.port)?.mac, entry.address);
-        // All hosts receive the reply to an IPv6 probe.
+        let (mac, target) =
+            (self.virtual_addresses.gateway_mac(state, entry.group, entry.port)?, entry.address);
+        let is_virtual_mac: bool =
+            self.virtual_addresses.usable_virtual_mac(entry.group, entry.port).is_some();
+        // All hosts receive the reply to an IPv6 probe, unless it comes from a virtual MAC address.
         let overrides: bool =
             requester.address.is_some() || !self.virtual_addresses.is_shared(entry.group, entry.port);
-        Some(self.queue_on_link_reply(state, entry.port, |out| match target.is_v4() {
-            true => build::arp_reply(out, target, own_mac, requester),
-            false => build::neighbour_advertisement(out, target, own_mac, Some(requester), overrides),
+        Some(self.queue_on_link_reply(state, entry.port, |out| {
+            let length: usize = match target.is_v4() {
+                true => build::arp_reply(out, target, mac, requester),
+                false => build::neighbour_advertisement(out, target, mac, Some(requester), overrides),
+            }?;
+            // A second active node would take a multicast frame for a reflection of its own (RFC 6085).
+            if is_virtual_mac {
+                out[..6].copy_from_slice(&requester.mac.0);
+            }
+            Some(length)
         }))
     }
 
@@ -311,10 +325,10 @@ impl Forwarder {
         requester: NeighbourRequester,
         now: Now,
     ) -> Option<Verdict> {
-        let mac = state.routes.port(port)?.mac;
         let configured = Arc::clone(&self.virtual_addresses.configured);
         let mut verdict = None;
         for router in configured.router_adverts.iter().filter(|router| router.port == port) {
+            let mac: Mac = self.virtual_addresses.gateway_mac(state, router.group, port)?;
             let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, port);
             verdict = Some(match self.virtual_addresses.active_groups.activation_number(router.group, now) {
                 Some(_) => self.queue_on_link_reply(state, port, |out| {
@@ -364,26 +378,32 @@ impl Forwarder {
     /// Handles an ARP or neighbour discovery message that claims `address` for `mac`, and reports it to the
     /// control plane with rate limiting. `is_request` is true if the claim is the source address of a
     /// request. Returns a drop verdict, or `None` if `address` is not a virtual address on this interface.
-    fn handle_address_claim(
+    fn handle_address_claim<F: Frame>(
         &mut self,
         state: &mut ShardState,
-        port: PortId,
+        frame: &F,
         address: Addr,
         mac: Mac,
         is_request: bool,
         now: Now,
     ) -> Option<Verdict> {
+        let port: PortId = frame.port();
         let (index, entry) = self.virtual_addresses.find_on_port(port, address)?;
-        // This node's own announcements may come back on another interface on the same segment.
-        let is_own_mac = state.routes.ports().any(|info| info.mac == mac);
-        if !is_own_mac {
+        let is_contested: bool = self.virtual_addresses.is_active(&entry, now);
+        let is_virtual_mac: bool =
+            self.virtual_addresses.configured.virtual_macs.iter().any(|it| it.mac == mac);
+        // This node's own frames may come back, from a hypervisor or on another interface on the same segment. With a
+        // virtual MAC address, only the destination tells a peer's frame from those.
+        let is_own_frame: bool = state.routes.ports().any(|info| info.mac == mac)
+            || is_virtual_mac && is_contested && !frame.data().starts_with(&state.routes.port(port)?.mac.0);
+        if !is_own_frame {
             self.virtual_addresses.active_groups.record_address_claimed_by_peer(
                 entry.group,
                 mac,
+                is_virtual_mac,
                 is_request,
                 now,
             );
-            let is_contested = self.virtual_addresses.is_active(&entry, now);
             let last_claim = &mut self.virtual_addresses.last_claims[index];
             let is_repeat = |(reported_at, previous_mac, was_contested): (Now, Mac, bool)| {
                 previous_mac == mac

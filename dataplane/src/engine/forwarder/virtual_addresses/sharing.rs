@@ -110,7 +110,7 @@ impl Forwarder {
                 }
             }
             Some(_) if !is_balanced || !addresses.active_groups.is_sharing(entry.group, now) => {}
-            Some(requester) if !is_broadcast => return self.reply_with_own_mac(state, &entry, requester),
+            Some(requester) if !is_broadcast => return self.reply_with_gateway_mac(state, &entry, requester),
             // Another standby's probe needs no invitation.
             Some(requester) if requester.address.is_none() => {}
             Some(_) if addresses.pending_invitations.len() == PENDING_INVITATIONS_MAX => {}

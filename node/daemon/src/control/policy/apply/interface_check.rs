@@ -21,8 +21,9 @@ use tidegate_policy::{
 use tidegate_rules::PolicyFile;
 
 /// A forwarding node and its interfaces.
-struct NodePorts {
-    node: String,
+pub(super) struct NodePorts {
+    pub(super) node: String,
+    pub(super) own_macs: Vec<String>,
     /// The name and addresses of each interface, or the reason why they could not be fetched.
     port_names_and_addresses: Result<Vec<(String, Vec<IpNet>)>, String>,
 }
@@ -32,7 +33,8 @@ impl NodePorts {
         let parse_nets = |texts: Vec<String>| texts.iter().filter_map(|net| net.parse().ok()).collect();
         let to_named_ports =
             |list: PortList| list.ports.into_iter().map(|it| (it.name, parse_nets(it.addresses))).collect();
-        NodePorts { node, port_names_and_addresses: response.map(to_named_ports) }
+        let own_macs = response.iter().flat_map(|list| &list.ports).filter_map(|it| it.mac.clone()).collect();
+        NodePorts { node, own_macs, port_names_and_addresses: response.map(to_named_ports) }
     }
 }
 
@@ -98,7 +100,7 @@ pub(super) fn check_balanced_uplinks(node: &Node, file: &str, policy: &PolicyFil
     warnings.collect()
 }
 
-async fn fetch_node_ports(node: &Arc<Node>) -> Vec<NodePorts> {
+pub(super) async fn fetch_node_ports(node: &Arc<Node>) -> Vec<NodePorts> {
     let others = node.other_forwarding_nodes();
     let responses =
         request_from_members(&node.core, &others, request::Ports, &NoParams {}, CHEAP_MEMBER_REQUEST_TIMEOUT)
@@ -246,7 +248,7 @@ fn check_virtual_address(
     })
 }
 
-fn warning_at(file: &str, location: (u32, u32), message: String) -> Diagnostic {
+pub(super) fn warning_at(file: &str, location: (u32, u32), message: String) -> Diagnostic {
     Diagnostic { severity: Severity::Warning, ..Diagnostic::error_at(file, location, message) }
 }
 
@@ -259,7 +261,11 @@ mod tests {
 
     fn node_with_ports(name: &str, ports: &[(&str, &str)]) -> NodePorts {
         let ports = ports.iter().map(|(port, net)| (port.to_string(), vec![net.parse().unwrap()]));
-        NodePorts { node: name.to_owned(), port_names_and_addresses: Ok(ports.collect()) }
+        NodePorts {
+            node: name.to_owned(),
+            own_macs: Vec::new(),
+            port_names_and_addresses: Ok(ports.collect()),
+        }
     }
 
     fn rendered_diagnostics(text: &str, nodes: &[NodePorts]) -> Vec<String> {

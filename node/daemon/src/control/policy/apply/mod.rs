@@ -5,6 +5,7 @@ mod change;
 mod interface_check;
 pub(in crate::control) mod key_check;
 mod lockout_check;
+mod virtual_mac_check;
 
 use super::dry_run::compute_policy_effect;
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
@@ -147,13 +148,19 @@ async fn check_against_nodes(
     new_policy: &PolicyFile,
     is_forced: bool,
 ) -> Result<Vec<Diagnostic>, ApiError> {
-    let ((), interface_warnings, key_warnings): ((), Vec<Diagnostic>, Vec<Diagnostic>) = tokio::try_join!(
+    let ((), interface_warnings, mac_warnings, key_warnings) = tokio::try_join!(
         check_management_lockout(node, new_policy, is_forced),
         check_node_interfaces(node, file, text, is_forced),
+        virtual_mac_check::check_virtual_macs(node, file, new_policy),
         check_wireguard_key(node, file, text, new_policy, is_forced)
     )?;
-    Ok([interface_warnings, key_warnings, interface_check::check_balanced_uplinks(node, file, new_policy)]
-        .concat())
+    Ok([
+        interface_warnings,
+        mac_warnings,
+        key_warnings,
+        interface_check::check_balanced_uplinks(node, file, new_policy),
+    ]
+    .concat())
 }
 
 /// Returns the connections to this node's own services, for a member that is validating a policy change.
