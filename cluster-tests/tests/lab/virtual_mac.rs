@@ -157,7 +157,7 @@ fn split_brain_ends_although_frames_are_reflected() {
     });
     for (monitor, addresses) in &monitors {
         let conflict = monitor.longest_conflict(addresses[0], Duration::from_millis(500));
-        assert!(conflict < Duration::from_secs(4), "{conflict:?}");
+        assert!(conflict < Duration::from_millis(1_800), "{conflict:?}");
     }
 
     lab.member(2).kill().unwrap();

@@ -273,7 +273,13 @@ impl LocalGroupState {
         let has_quiet_port =
             self.issues(group).iter().any(|issue| matches!(issue, ReadinessIssue::NoPacketsReceived { .. }));
         let observations = probe_observations(active_groups, group, now);
+        // A peer's announcement from a virtual MAC address looks like this node's own, so its reply counts instead.
+        let has_virtual_mac: bool = self.virtual_addresses.virtual_macs.iter().any(|it| it.group == group);
         ProbeObservations {
+            other_node_announced_at: match has_virtual_mac {
+                true => observations.address_seen_in_use_at,
+                false => observations.other_node_announced_at,
+            },
             are_probes_known_to_work: observations.are_probes_known_to_work && !has_quiet_port,
             silent_port: probed_ports
                 .find(|port| active_groups.shared_hosts(group).is_port_silent(*port, now)),

@@ -44,10 +44,12 @@ type Change<'p> = (&'p str, String, &'static str);
 
 fn describe_changes<'p>(before: &'p [RedundancyGroup], after: &'p [RedundancyGroup]) -> Vec<Change<'p>> {
     let mut changes: Vec<Change<'p>> = Vec::new();
-    for (port, mac) in after.iter().flat_map(|group| &group.virtual_macs) {
+    for (id, (port, mac)) in
+        after.iter().flat_map(|group| group.virtual_macs.iter().map(|it| (group.id.0, it)))
+    {
         if before.iter().all(|group| group.virtual_mac_on(port) != Some(*mac)) {
             let message = format!(
-                "hosts on `{port}` lose their gateway if a MAC filter or a hypervisor drops the virtual MAC address {mac}"
+                "hosts on `{port}` lose their gateway if a MAC filter or a hypervisor drops group {id}'s virtual MAC address {mac}"
             );
             changes.push((
                 port,
