@@ -69,6 +69,9 @@ impl Inspector<'_> {
         if scope == RouteScope::Unknown && self.router().may_change_zones() {
             return false;
         }
+        if scope == RouteScope::Default && self.is_misrouted_attempt(slot, direction) {
+            return false;
+        }
         let route: SessionRoute = self.router().current_route(slot, direction);
         match route.resolution {
             // A better route has replaced the session's own.
@@ -89,5 +92,16 @@ impl Inspector<'_> {
             }
             RouteResolution::Drop(reason) => reason != DropReason::PortDown,
         }
+    }
+
+    /// Returns true if a session on a default route has had no reply, and this node has a usable specific route for it.
+    /// The node that created the session then lacks a route, and this one does not.
+    fn is_misrouted_attempt(&self, slot: SlotId, direction: Direction) -> bool {
+        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
+        direction == Direction::Original
+            && self.sessions.cold_lines(slot).tracking_by_direction[Direction::Reply].tcp_tracking_flags == 0
+            && self.routes.offered_hops(&route_key(&real, direction, None)).is_ok_and(|hops| {
+                !hops.is_default && hops.best.iter().any(|hop| self.routes.usable_port(hop).is_some())
+            })
     }
 }

@@ -214,6 +214,29 @@ fn missing_route_counts_only_if_owner_has_it() {
     assert_eq!(missing_on_standby(&mut site), [stray.dst]);
 }
 
+// Only the active node has lost its route to a branch. Fails if the attempts to reach it count against the standby.
+#[test]
+fn attempt_on_default_route_does_not_count_against_node_with_specific_route() {
+    for is_answered in [false, true] {
+        let mut site = Site::pair(TwoZones, GROUP_NAT);
+        site.set_routes(&[ProviderA], &[]);
+        let attempt = outbound(V4, proto::TCP, 4000);
+        site.install_snapshot(2, |builder| {
+            network::add_default_routes(builder, &[ProviderA], &[]);
+            builder.add_route(attempt.dst.to_ip().into(), Route::Via(vec![Lan.next_hop(V4)]));
+        });
+        if is_answered {
+            site.open(Lan, attempt)
+        } else {
+            site.start(Lan, attempt)
+        };
+        site.wait_ms(100);
+        let lab = site.cluster.node(2);
+        let (missing, _) = lab.engine.shard_state.inspector().scan_missing_routes(0, 100, lab.now);
+        assert_eq!(missing.len(), usize::from(is_answered));
+    }
+}
+
 // Fails if a pair with one active node waits for its standby.
 #[test]
 fn only_active_node_forwards_first_packet_at_once() {
