@@ -8,7 +8,7 @@ pub use tidegate_health::report::*;
 /// Request of `node accept`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct AcceptRequest {
-    /// Names of the differences between nodes to accept, each as `way:ZONE` (the routes to a zone),
+    /// Names of the differences between nodes to accept, each as `way:ZONE` (the routes to a zone), `table:ID` (a routing table),
     /// `zone:PORT` or `mtu:PORT` (the zone or MTU of a `[[port]]`), or `service:NAME` (a virtual service). If
     /// empty, the differences are only listed.
     #[serde(rename = "names", default)]

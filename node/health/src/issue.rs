@@ -257,8 +257,10 @@ impl ReadinessIssue {
         }
     }
 
-    pub(crate) fn is_accepted(&self, accepted_names: &[String]) -> bool {
+    /// `way:ZONE` also covers the rules' tables, because release 0.8.0 has no other name for them.
+    pub fn is_accepted(&self, accepted_names: &[String]) -> bool {
         self.accept_command_argument().is_some_and(|name| accepted_names.contains(&name))
+            || matches!(self, Self::NoRuleRoute { zone, .. } if accepted_names.contains(&format!("way:{zone}")))
     }
 
     /// Returns the name with which an operator can accept the issue as an intended difference between nodes
@@ -268,9 +270,8 @@ impl ReadinessIssue {
             ReadinessIssue::ZoneMismatch { port, .. } => format!("zone:{port}"),
             ReadinessIssue::SmallerMtu { port, .. } => format!("mtu:{port}"),
             ReadinessIssue::NoVirtualService { service, .. } => format!("service:{service}"),
-            ReadinessIssue::NoRoute { zone, .. }
-            | ReadinessIssue::NoRuleRoute { zone, .. }
-            | ReadinessIssue::NoRouteToHosts { zone, .. } => {
+            ReadinessIssue::NoRuleRoute { table, .. } => format!("table:{table}"),
+            ReadinessIssue::NoRoute { zone, .. } | ReadinessIssue::NoRouteToHosts { zone, .. } => {
                 format!("way:{zone}")
             }
             _ => return None,
@@ -486,6 +487,16 @@ mod tests {
         let parsed: Vec<ReadinessIssue> =
             serde_json::from_str(r#"[{"code":"no_carrier","port":"a"},{"code":"later","x":1}]"#).unwrap();
         assert_eq!(parsed, [port_down("a"), ReadinessIssue::Other]);
+    }
+
+    #[test]
+    fn accepted_table_does_not_cover_its_zone() {
+        let in_table = ReadinessIssue::NoRuleRoute { table: 100, zone: "wan".into() };
+        let in_main = ReadinessIssue::NoRoute { prefix: "0.0.0.0/0".into(), zone: "wan".into(), port: None };
+        let covered =
+            |name: String| [&in_table, &in_main].map(|it| it.is_accepted(std::slice::from_ref(&name)));
+        assert_eq!(covered(in_table.accept_command_argument().unwrap()), [true, false]);
+        assert_eq!(covered("way:wan".into()), [true, true]);
     }
 
     #[test]

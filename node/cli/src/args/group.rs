@@ -88,8 +88,8 @@ Examples:
   # Undo that: --again means \"warn again\".
   tidegate node accept --again way:wan")]
     Accept {
-        /// Differences to accept: way:ZONE (the route to a zone), zone:PORT (an interface's zone), mtu:PORT
-        /// (an interface's MTU) or service:NAME (a virtual service without its program). PORT is the name of a `[[port]]`.
+        /// Differences to accept: way:ZONE (the route to a zone), table:ID (a routing table that an `ip rule`
+        /// selects), zone:PORT (an interface's zone), mtu:PORT (an interface's MTU) or service:NAME (a virtual service without its program). PORT is the name of a `[[port]]`.
         names: Vec<String>,
         /// Undo the acceptance, so that the difference counts as a problem again.
         #[arg(long, requires = "names")]

@@ -197,7 +197,7 @@ fn lost_route_counts_only_in_table_for_transit() {
                 .filter_map(ReadinessIssue::accept_command_argument)
                 .collect::<Vec<_>>()
         };
-        assert_eq!(names(&empty, &complete), vec!["way:lan"; count]);
+        assert_eq!(names(&empty, &complete), vec!["table:100"; count]);
         assert!(names(&empty, &empty).is_empty() && names(&complete, &complete).is_empty());
     }
 }

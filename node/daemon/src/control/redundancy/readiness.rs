@@ -26,13 +26,16 @@ pub(in crate::control) async fn accept_node_differences(
     let is_valid_name = |name: &String| {
         let parts =
             name.split_once(':').filter(|(_, subject)| !subject.is_empty() && !subject.contains('\n'));
-        parts.is_some_and(|(kind, _)| ["zone", "mtu", "way", "service"].contains(&kind))
+        parts.is_some_and(|(kind, subject)| match kind {
+            "table" => subject.parse().is_ok_and(|id: u32| id.to_string() == subject),
+            _ => ["zone", "mtu", "way", "service"].contains(&kind),
+        })
     };
     if let Some(name) = names.iter().find(|name| !is_valid_name(name)) {
         return Err(ApiError::usage(format!(
             "invalid argument `{name}`: name the difference between the nodes that you want to accept\n  \
              help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, `way:ZONE` for \
-             the route to a zone, or `service:NAME` for a virtual service. `tidegate status` shows the exact names"
+             the route to a zone, `table:NUMBER` for a routing table, or `service:NAME` for a virtual service. `tidegate status` shows the exact names"
         )));
     }
     if !names.is_empty() {
@@ -52,6 +55,6 @@ pub(in crate::control) async fn accept_node_differences(
     let accepted = node.accepted_peer_differences.names();
     let mut unaccepted = current_node_wide_issues(&node);
     unaccepted.extend(node.redundancy.readiness_comparison().unanswered_services.values().flatten().cloned());
-    unaccepted.retain(|issue| issue.accept_command_argument().is_some_and(|name| !accepted.contains(&name)));
+    unaccepted.retain(|issue| issue.accept_command_argument().is_some() && !issue.is_accepted(&accepted));
     Ok(AcceptReply { node: node.name(), accepted_differences: accepted, unaccepted })
 }
