@@ -18,7 +18,8 @@ const MAX_REPORT_AGE_MS: u64 = 4_000;
 pub struct PeerComparator {
     reports: BTreeMap<u16, NodeReadiness>,
     report_received_at: BTreeMap<u16, Now>,
-    route_history: SpecificRouteHistory,
+    peer_count: usize,
+    pub route_history: SpecificRouteHistory,
     route_failover: RouteFailover,
     debouncer: ReadinessIssueDebouncer,
     uplink_ports: BTreeSet<String>,
@@ -33,6 +34,7 @@ impl PeerComparator {
     /// Sets the other forwarding nodes, and forgets any further ones.
     pub fn set_peers(&mut self, peers: &[u16]) {
         self.has_been_only_node |= peers.is_empty();
+        self.peer_count = peers.len();
         self.reports.retain(|id, _| peers.contains(id));
         self.report_received_at.retain(|id, _| peers.contains(id));
     }
@@ -57,6 +59,9 @@ impl PeerComparator {
             issues_relative_to_peers(local, &self.route_history, &self.reports);
         attribute_undefined_zones(&mut issues, local, &self.reports, policy_zones);
         let recent: BTreeSet<u16> = self.nodes_with_recent_report(now);
+        if recent.len() >= self.peer_count {
+            self.route_history.forget_removed(self.reports.values().chain([local]), now);
+        }
         let mut zones_with_unroutable_hosts: BTreeSet<String> = BTreeSet::new();
         for issue in unroutable_hosts {
             let ReadinessIssue::NoRouteToHosts { zone, affected_sessions, .. } = &issue else { continue };
@@ -172,6 +177,27 @@ mod tests {
             let result = comparator.compare(&local, &[], vec![found], Now(0));
             assert_eq!(result.node_wide_issues.len(), issues);
             assert_eq!(result.zones_with_unroutable_hosts, lacking.zones_with_unroutable_hosts);
+        }
+    }
+
+    #[test]
+    fn rule_route_is_remembered_until_no_node_has_it() {
+        let route = crate::report::ZoneRoute { prefix: "0.0.0.0/0".into(), zone: "dmz".into() };
+        let with_rule =
+            NodeReadiness { rule_tables: [(100, Some([route.clone()].into()))].into(), ..Default::default() };
+        let without = NodeReadiness::default();
+        // The peer is silent, has the rule, or has lost it too. It has the rule at the end.
+        for (meanwhile, issue_count) in [(None, 1), (Some(&with_rule), 1), (Some(&without), 0)] {
+            let mut restarted = PeerComparator::default();
+            restarted.route_history.restore(vec![(100, route.clone())]);
+            restarted.set_peers(&[2]);
+            let mut issues = Vec::new();
+            for (second, peer) in (0..).zip([[meanwhile; 10], [Some(&with_rule); 10]].concat()) {
+                let now = Now(second * 1_000);
+                peer.into_iter().for_each(|it| restarted.record_report(2, it.clone(), now));
+                issues = restarted.compare(&without, &[], Vec::new(), now).node_wide_issues;
+            }
+            assert_eq!(issues.len(), issue_count);
         }
     }
 

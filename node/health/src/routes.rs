@@ -3,10 +3,17 @@
 use crate::issue::ReadinessIssue;
 use crate::report::{NodeReadiness, UplinkRoute, ZoneRoute};
 use ipnet::IpNet;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use tidegate_dataplane::time::Now;
 
 /// Size of the largest main table whose specific routes are compared. The limit bounds the size of a report.
 pub const MAX_COMPARED_ROUTES: usize = 512;
+/// A route in a rule's table is forgotten once no node has had it for this long. A handover takes less, even if a notify
+/// command moves the route.
+const FORGET_AFTER_MS: u64 = 5_000;
+
+/// A route, and the ID of the rule's table that has it.
+pub type RuleRoute = (u32, ZoneRoute);
 
 /// Returns true if the issue is a missing default route, and the node has no other of that address family.
 pub(crate) fn is_last_default_route(issue: &ReadinessIssue, node: &NodeReadiness) -> bool {
@@ -82,7 +89,7 @@ fn default_route_zones(node: &NodeReadiness) -> impl Iterator<Item = (&str, &str
         .chain(node.default_routes.iter().map(|route| (route.prefix.as_str(), route.zone.as_str())))
 }
 
-fn rule_routes(node: &NodeReadiness) -> impl Iterator<Item = (u32, ZoneRoute)> {
+fn rule_routes(node: &NodeReadiness) -> impl Iterator<Item = RuleRoute> {
     node.rule_tables
         .iter()
         .flat_map(|(table, routes)| routes.iter().flatten().map(|route| (*table, route.clone())))
@@ -109,10 +116,34 @@ fn is_covered<'a>(table: impl Iterator<Item = (&'a str, &'a str)>, route: &ZoneR
 #[derive(Default)]
 pub struct SpecificRouteHistory {
     seen: BTreeSet<ZoneRoute>,
-    seen_in_rule_tables: BTreeSet<(u32, ZoneRoute)>,
+    /// Each route has the time since which no node has had it.
+    seen_in_rule_tables: BTreeMap<RuleRoute, Option<Now>>,
 }
 
 impl SpecificRouteHistory {
+    /// Returns the part of the history that outlasts the daemon, because a reboot can lose a rule.
+    pub fn rule_routes(&self) -> Vec<RuleRoute> {
+        self.seen_in_rule_tables.keys().cloned().collect()
+    }
+
+    pub fn restore(&mut self, routes: Vec<RuleRoute>) {
+        self.seen_in_rule_tables.extend(routes.into_iter().map(|route| (route, None)));
+    }
+
+    /// Forgets the routes in the rules' tables that none of `all_nodes` has.
+    pub(crate) fn forget_removed<'a>(
+        &mut self,
+        all_nodes: impl Iterator<Item = &'a NodeReadiness> + Clone,
+        now: Now,
+    ) {
+        self.seen_in_rule_tables.retain(|(table, route), missing_since| {
+            let mut tables = all_nodes.clone().filter_map(|node| node.rule_tables.get(table));
+            let exists: bool = tables.any(|routes| routes.as_ref().is_none_or(|it| it.contains(route)));
+            *missing_since = (!exists).then(|| missing_since.unwrap_or(now));
+            missing_since.is_none_or(|since| now.ms_since(since) < FORGET_AFTER_MS)
+        });
+    }
+
     /// Records this node's current routes. Forgets the earlier routes if the history has grown too large.
     pub fn record(&mut self, local: &NodeReadiness) {
         if local.omits_specific_routes || self.seen.len() > 4 * MAX_COMPARED_ROUTES {
@@ -122,12 +153,12 @@ impl SpecificRouteHistory {
         if self.seen_in_rule_tables.len() > 4 * MAX_COMPARED_ROUTES {
             self.seen_in_rule_tables.clear();
         }
-        self.seen_in_rule_tables.extend(rule_routes(local));
+        self.seen_in_rule_tables.extend(rule_routes(local).map(|route| (route, None)));
     }
 
     /// Like `lost_routes`, for the rules' tables. There is one issue for each table and zone.
     pub fn lost_rule_routes(&self, local: &NodeReadiness, peer: &NodeReadiness) -> BTreeSet<ReadinessIssue> {
-        let is_missing = |(table, route): &(u32, ZoneRoute)| {
+        let is_missing = |(table, route): &RuleRoute| {
             local.rule_tables.get(table).is_none_or(|own| {
                 own.as_ref().is_some_and(|own| {
                     !own.contains(route) && !is_covered(own.iter().map(prefix_and_zone), route)
@@ -135,7 +166,7 @@ impl SpecificRouteHistory {
             })
         };
         rule_routes(peer)
-            .filter(|it| self.seen_in_rule_tables.contains(it) && is_missing(it))
+            .filter(|it| self.seen_in_rule_tables.contains_key(it) && is_missing(it))
             .map(|(table, route)| ReadinessIssue::NoRuleRoute { table, zone: route.zone })
             .collect()
     }

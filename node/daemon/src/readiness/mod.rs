@@ -5,10 +5,12 @@
 //! |---|---|
 //! | `quiet_ports` | Detects interfaces behind a switch that is not forwarding yet |
 //! | `routes` | Reports this node's routes |
+//! | `rule_routes_file` | Saves the routes that this node has had in the rules' tables |
 //! | `session_routes` | Finds replicated sessions whose hosts this node has no route to |
 
 mod quiet_ports;
 mod routes;
+mod rule_routes_file;
 mod session_routes;
 
 use crate::member_client::{MemberRequestError, RemoteMember};
@@ -19,6 +21,7 @@ use crate::redundancy::report::sharing_faults;
 use crate::services::virtual_services::unanswered_services_by_group;
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
+use rule_routes_file::RuleRoutesFile;
 use session_routes::MissingRouteScanner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,6 +39,7 @@ use tidegate_dataplane::time::Now;
 use tidegate_health::comparison::PeerComparator;
 use tidegate_health::group::GroupHealth;
 use tidegate_health::route_failover::{GroupState, RouteFailoverDecision};
+use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::MembershipState;
 use tidegate_util::lock;
 use tidegate_workers::dataplane::DataplaneMetrics;
@@ -59,8 +63,11 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
             return std::future::pending().await;
         }
         let mut checker = ReadinessChecker::default();
+        let mut file = run_blocking(|| RuleRoutesFile::load(&node.core.config.cluster.state_directory));
+        checker.comparator.route_history.restore(file.routes.clone());
         while node.core.membership.cluster().is_some() {
             let delay = checker.compare_and_publish_issues(&node).await;
+            file.update(checker.comparator.route_history.rule_routes());
             let next_query_at: Instant = Instant::now() + delay;
             while Instant::now() < next_query_at {
                 checker.update_route_failover(&node).await;
