@@ -115,7 +115,7 @@ impl GroupHealthTracker {
                 .issues_by_group
                 .get(&group.id.0)
                 .is_some_and(|it| !new_issues_after_switchover(it, &issues).is_empty())
-                || is_drained && !is_shutting_down && lacks_virtual_service(report, group.id, comparison)
+                || !is_shutting_down && lacks_virtual_service(report, group.id, comparison)
         };
         let less_ready = comparison.readiness_by_node.iter().filter(|(_, report)| is_less_ready(report));
         GroupHealth {

@@ -58,7 +58,7 @@ pub enum ReadinessIssue {
     NoMonitoredRoute { prefix: String },
     /// The service in a namespace has failed, or could not start.
     ServiceFailed { service: String, reason: String },
-    /// No program answers for a virtual service. This stops a drain or a switchover, but no automatic move.
+    /// No program answers for a virtual service. This stops a drain, a switchover and preemption, but no failover.
     NoVirtualService {
         service: String,
         /// The virtual address and port.
