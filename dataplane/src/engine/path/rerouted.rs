@@ -36,10 +36,14 @@ impl PathSelector<'_> {
             let is_best_down: bool = self.declared(best).is_some()
                 && !self.routes.is_uplink_up(best, flow.key.dst)
                 && (hops.is_default || flow.is_answered);
+            // The priorities say nothing about a route that the operator's own rule or route has chosen.
+            let has_priorities: bool = self.routes.follows_uplink_health(&flow.key, hops);
             // The session's uplink would be the best route if it were not lossy or recovering.
-            let is_own_avoided: bool = hops.is_default && self.priority(own) < self.priority(best);
+            let is_own_avoided: bool = has_priorities && self.priority(own) < self.priority(best);
+            let is_failback: bool =
+                !is_best_down && (!has_priorities || self.priority(own) > self.priority(best));
             let rule: PathRule = match self.routes.is_uplink_up(own, flow.key.dst) {
-                true if !self.keeps_session(flow, own, best) => PathRule::NotKept,
+                true if is_failback && !self.keeps_session(flow, own, best) => PathRule::NotKept,
                 true if flow.is_answered || is_own_avoided => PathRule::Stays,
                 _ if can_restart && !is_best_down => PathRule::StaysWhileWorking,
                 _ => PathRule::StaysWithoutAlternative,
@@ -151,12 +155,10 @@ impl PathSelector<'_> {
         self.declared(hop).map(|uplink| uplink.priority)
     }
 
-    /// Applies `keep_sessions`. It concerns only a failback, so a lossy primary line keeps all its sessions.
+    /// Applies `keep_sessions` to a failback from `own` to `best`.
     fn keeps_session(&self, flow: &Flow<'_>, own: &NextHop, best: &NextHop) -> bool {
-        let (Some(own), Some(best)) = (self.declared(own), self.declared(best)) else { return true };
-        own.priority <= best.priority
-            || own.keep_sessions == KeepSessions::All
-            || own.keep_sessions == KeepSessions::Tcp && flow.is_tcp
+        let (Some(own), Some(_)) = (self.declared(own), self.declared(best)) else { return true };
+        own.keep_sessions == KeepSessions::All || own.keep_sessions == KeepSessions::Tcp && flow.is_tcp
     }
 
     fn declared(&self, hop: &NextHop) -> Option<&Uplink> {
