@@ -19,6 +19,8 @@ pub struct Uplink {
     pub weight: u8,
     pub hold_s: u32,
     pub keep_sessions: KeepSessions,
+    /// A routing table that has the uplink's default route while no other uplink is healthier.
+    pub table: Option<u32>,
 }
 
 /// The sessions that stay on an uplink when a preferred one returns.

@@ -37,6 +37,14 @@ impl RouteSnapshot {
         found
     }
 
+    /// Returns the kernel's rule that sends a packet to another table than the main one, as `ip rule` prints it.
+    pub fn diverting_rule(&self, key: &RouteKey) -> Option<&str> {
+        let Decision { rule, .. } = decide(self.rules_for(key), &self.tables, key)?;
+        let is_diverting: bool =
+            matches!(rule.action, RoutingAction::Lookup { table, .. } if table != TableId::MAIN);
+        (is_diverting && !rule.text.is_empty()).then_some(&rule.text)
+    }
+
     fn rules_blocking(&self, [dst, other_dst]: [Addr; 2]) -> Vec<BlockingRule> {
         let dropped_by = |key: RouteKey| {
             self.dropping_decision(&key)

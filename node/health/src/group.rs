@@ -231,3 +231,47 @@ fn rank_nodes(
     });
     peers.chain([Some(rank(observed.node_id, local, 0))]).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peer_without_virtual_service_is_less_ready_unless_this_node_lacks_it_too_or_stops() {
+        let group = RedundancyGroup {
+            id: GroupId(1),
+            virtual_addresses: Vec::new(),
+            priorities_by_node_name: Vec::new(),
+            preempt: true,
+            hold_s: 10,
+            monitors: Vec::new(),
+            sends_router_adverts: false,
+            balanced_ports: Vec::new(),
+            virtual_macs: Vec::new(),
+        };
+        let issue = ReadinessIssue::NoVirtualService { service: "dns".into(), endpoint: String::new() };
+        let unanswered = BTreeMap::from([(1, vec![issue])]);
+        let peer = NodeReadiness { unanswered_services: unanswered.clone(), ..Default::default() };
+        for (here, is_shutting_down, count) in
+            [(BTreeMap::new(), false, 1), (unanswered, false, 0), (BTreeMap::new(), true, 0)]
+        {
+            let comparison = ReadinessComparison {
+                unanswered_services: here,
+                readiness_by_node: [(2, peer.clone())].into(),
+                ..Default::default()
+            };
+            let observed = GroupObservations {
+                node_id: 1,
+                node_name: "node1",
+                is_active: true,
+                can_serve: true,
+                failures: Vec::new(),
+                working_ports: &[],
+                services: &BTreeMap::new(),
+                yield_reasons: GroupYieldReasons { is_shutting_down, ..Default::default() },
+            };
+            let health = GroupHealthTracker::default().evaluate(&group, &observed, &comparison, Now(0));
+            assert_eq!(health.less_ready_peers.len(), count);
+        }
+    }
+}

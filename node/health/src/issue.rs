@@ -72,7 +72,8 @@ pub enum ReadinessIssue {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         port: Option<String>,
     },
-    /// The node has lost a route in a table that an `ip rule` selects, or that rule, and another node still has it.
+    /// The node has lost a route in a table that an `ip rule` selects, or that rule, and another node still has it. For
+    /// an uplink's `table`, only the rule counts.
     NoRuleRoute { table: u32, zone: String },
     /// The node has no route to the hosts of some replicated sessions.
     #[serde(rename = "no_way")]
@@ -352,7 +353,8 @@ impl fmt::Display for ReadinessIssue {
             ReadinessIssue::NoRuleRoute { table, zone } => {
                 write!(
                     f,
-                    "the node has lost a route via zone {zone} in routing table {table}, which another node still has"
+                    "the node lacks a route via zone {zone} in routing table {table}, or the `ip rule` for it, \
+                     which another node has"
                 )
             }
             ReadinessIssue::NoRouteToHosts { zone, affected_sessions: sessions, example_host: host } => {

@@ -26,6 +26,10 @@ pub struct NodeReadiness {
     /// The routes in the tables that rules select for transit traffic, by table. Releases up to 0.7.0 do not send this.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rule_tables: BTreeMap<u32, RuleTable>,
+    /// The uplinks' own tables that a rule selects, each with the route that it has while the uplink works. `rule_tables`
+    /// omits those routes, because they follow the probes. Releases up to 0.8.0 do not send this.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub selected_uplink_tables: BTreeSet<(u32, ZoneRoute)>,
     /// The active policy revision.
     pub policy_revision: Option<u32>,
     /// Issues that apply to every redundancy group.

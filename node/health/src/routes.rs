@@ -156,7 +156,8 @@ impl SpecificRouteHistory {
         self.seen_in_rule_tables.extend(rule_routes(local).map(|route| (route, None)));
     }
 
-    /// Like `lost_routes`, for the rules' tables. There is one issue for each table and zone.
+    /// Like `lost_routes`, for the rules' tables. There is one issue for each table and zone. The policy
+    /// declares an uplink's table, so its rule is missing even on a node that never had it.
     pub fn lost_rule_routes(&self, local: &NodeReadiness, peer: &NodeReadiness) -> BTreeSet<ReadinessIssue> {
         let is_missing = |(table, route): &RuleRoute| {
             local.rule_tables.get(table).is_none_or(|own| {
@@ -167,6 +168,7 @@ impl SpecificRouteHistory {
         };
         rule_routes(peer)
             .filter(|it| self.seen_in_rule_tables.contains_key(it) && is_missing(it))
+            .chain(peer.selected_uplink_tables.difference(&local.selected_uplink_tables).cloned())
             .map(|(table, route)| ReadinessIssue::NoRuleRoute { table, zone: route.zone })
             .collect()
     }

@@ -64,6 +64,11 @@ pub fn is_selected(uplink: (UplinkHealth, u8), mut all: impl Iterator<Item = (Up
     uplink.0 != UplinkHealth::Unusable && all.all(|other| order(uplink) <= order(other))
 }
 
+/// Returns true if the uplink's `table` should have its route. This is [`is_selected`] without the priorities.
+pub fn is_healthiest(uplink: UplinkHealth, all: impl Iterator<Item = UplinkHealth>) -> bool {
+    is_selected((uplink, 0), all.map(|health| (health, 0)))
+}
+
 /// One probe to each target.
 struct Round {
     sequence: u16,

@@ -3,17 +3,18 @@
 //! A packet must never take a path that the kernel would not choose. Omitting an unsupported route would let
 //! a less specific route carry its packets, so such a route drops them instead and is reported in a note.
 
-use super::kernel::{KernelTables, RuleAction};
+use super::kernel::{KernelRule, KernelTables, RuleAction};
 use super::kernel_route::{
     KernelNextHop, KernelRoute, NextHopObject, RT_TABLE_LOCAL, RT_TABLE_MAIN, RouteKind, RouteOrigin,
     UNREACHABLE_TABLE,
 };
+use super::requests::LOCAL_INPUT_INTERFACE;
 use super::route_store::{MAX_UNUSABLE_ROUTES_LISTED, RouteList, StoredTable};
 use super::rule_conversion::convert_rules;
 use ipnet::{IpNet, Ipv6Net};
 use std::borrow::Cow;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::addr::Addr;
 use tidegate_dataplane::route::{
     BackupHop, NextHop, PortId, Route, RouteDetails, RouteEntry, RouteTable, RoutingAction, RoutingRule,
@@ -30,6 +31,9 @@ pub struct RoutingTables {
     pub other_tables: Vec<RouteTable>,
     /// The kernel's ID of each of `other_tables`.
     pub other_table_ids: Vec<u32>,
+    /// The kernel's ID of each table that a rule selects for transit traffic, even an empty one, and whether the rule is
+    /// for IPv6.
+    pub selected_tables: BTreeSet<(u32, bool)>,
     /// The rules that select a table for each packet.
     pub rules: Vec<RoutingRule>,
     /// Messages about routes and rules that the dataplane cannot use.
@@ -110,7 +114,15 @@ pub(super) fn convert_routes(
         ));
     }
     converted.rules = convert_rules(kernel, port_by_ifindex, &table_ids, &mut notes.listed);
+    let is_for_transit = |rule: &&KernelRule| {
+        rule.inverted || !rule.never_matches && rule.input_interface.as_deref() != Some(LOCAL_INPUT_INTERFACE)
+    };
+    let selected_tables = kernel.rules.iter().filter(is_for_transit).filter_map(|rule| match rule.action {
+        RuleAction::Lookup(table) => Some((table, rule.from.addr().is_ipv6())),
+        _ => None,
+    });
     RoutingTables {
+        selected_tables: selected_tables.collect(),
         unusable_route_and_rule_notes: notes.listed,
         other_table_ids: table_ids.split_off(1),
         ..converted

@@ -43,6 +43,8 @@ pub struct UplinkRouteSpec {
     pub index: u32,
     pub weight: u8,
     pub is_selected: bool,
+    /// The operator's table in which the uplink should have a route too.
+    pub table: Option<u32>,
     pub has_failed: bool,
     /// True during the hold time after a failure.
     pub is_recovering: bool,
@@ -66,8 +68,8 @@ pub struct UplinkRoutes {
     routes: BTreeMap<RouteKey, Vec<(UplinkHop, u16)>>,
     /// The table and the source address of each rule.
     rules: BTreeSet<(u32, IpAddr)>,
-    /// The default routes of other programs, which must be neither replaced nor extended.
-    foreign_routes: BTreeSet<RouteKey>,
+    /// The default routes of other programs, which must be neither replaced nor extended. Each has its gateways.
+    foreign_routes: BTreeMap<RouteKey, Vec<IpAddr>>,
 }
 
 impl UplinkRoutes {
@@ -90,7 +92,8 @@ impl UplinkRoutes {
                 if route.origin == RouteOrigin::Uplink {
                     found.routes.insert(key, route.next_hops.iter().filter_map(weighted_hop).collect());
                 } else if route.source_prefix.is_none() {
-                    found.foreign_routes.insert(key);
+                    let gateways = route.next_hops.iter().filter_map(|hop| hop.gateway);
+                    found.foreign_routes.entry(key).or_default().extend(gateways);
                 }
             }
         }
@@ -131,7 +134,17 @@ impl UplinkRoutes {
     /// Returns the metric of another program's default route that takes precedence over the uplinks.
     pub fn overriding_metric(&self, is_v6: bool) -> Option<u32> {
         let key = |metric| RouteKey { is_v6, table: RT_TABLE_MAIN, metric };
-        self.foreign_routes.range(key(0)..=key(SELECTED_METRIC)).next().map(|key| key.metric)
+        self.foreign_routes.range(key(0)..=key(SELECTED_METRIC)).next().map(|(key, _)| key.metric)
+    }
+
+    /// Returns the metric of another program's default route that keeps the traffic of `table` from falling back: it
+    /// takes precedence over the uplink's route, or leads to the same `gateway`.
+    pub fn overriding_metric_in(&self, table: u32, gateway: IpAddr) -> Option<u32> {
+        let key = |metric| RouteKey { is_v6: gateway.is_ipv6(), table, metric };
+        self.foreign_routes
+            .range(key(0)..=key(u32::MAX))
+            .find(|(key, gateways)| key.metric <= SELECTED_METRIC || gateways.contains(&gateway))
+            .map(|(key, _)| key.metric)
     }
 
     /// Returns the routes and rules that the kernel should have instead of these.
@@ -151,6 +164,9 @@ impl UplinkRoutes {
                         _ => WORKING_METRIC,
                     };
                 planned.add_route(key(RT_TABLE_MAIN, metric), vec![(uplink.hop, 1)]);
+                if let Some(table) = uplink.table {
+                    planned.add_route(key(table, SELECTED_METRIC), vec![(uplink.hop, 1)]);
+                }
                 let has_own_source =
                     family.len() > 1 && family.iter().filter(|it| it.source == uplink.source).count() == 1;
                 if let Some(source) = uplink.source.filter(|_| has_own_source) {
@@ -171,7 +187,7 @@ impl UplinkRoutes {
             [(_, weight)] => *weight = 1,
             _ => {}
         }
-        while self.foreign_routes.contains(&key) || self.routes.contains_key(&key) {
+        while self.foreign_routes.contains_key(&key) || self.routes.contains_key(&key) {
             key.metric += 1;
         }
         self.routes.insert(key, hops);

@@ -4,7 +4,7 @@ use crate::location::{quote_for_message, truncate_and_escape};
 use crate::parse::groups::name_error;
 use crate::parse::keys::UPLINK_KEYS;
 use crate::parse::objects::{IndexByName, open_named_tables};
-use crate::reader::TomlSection;
+use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use std::net::IpAddr;
 use tidegate_rules::{KeepSessions, UPLINKS_MAX, Uplink};
@@ -30,6 +30,7 @@ pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<
         let hold_s = section.integer("hold_s", r).unwrap_or(10);
         let keep_sessions =
             section.read_keyword("keep_sessions", &KEEP_SESSIONS, r).unwrap_or(KeepSessions::All);
+        let table = parse_table(&section, &uplinks, r);
         for (index, &(at, gateway)) in gateways.iter().enumerate() {
             let is_same_family = |address: &IpAddr| address.is_ipv6() == gateway.is_ipv6();
             if gateways[..index].iter().any(|(_, earlier)| is_same_family(earlier)) {
@@ -51,6 +52,7 @@ pub(crate) fn parse_uplinks(root: &TomlSection<'_>, r: &mut DiagnosticCollector<
                 weight,
                 hold_s,
                 keep_sessions,
+                table,
             });
         }
     }
@@ -63,6 +65,23 @@ fn parse_port(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Str
     let Some((message, help)) = name_error(port, "port") else { return port.to_owned() };
     r.error_unless_committed(at, message, help);
     truncate_and_escape(port)
+}
+
+fn parse_table(
+    section: &TomlSection<'_>,
+    earlier: &[Uplink],
+    r: &mut DiagnosticCollector<'_>,
+) -> Option<u32> {
+    let (table, at) = (section.integer("table", r)?, start_offset(section.get("table")?));
+    let owner: String = match (table, earlier.iter().find(|it| it.table == Some(table))) {
+        (252..=255, _) => "the kernel".to_owned(),
+        (7400..=7499, _) => "Tidegate's own routes".to_owned(),
+        (_, Some(other)) => format!("uplink `{}`", other.name),
+        (_, None) => return Some(table),
+    };
+    let help: &str = "choose an unused table outside 252 to 255 and 7400 to 7499, such as 100";
+    r.error(at, format!("routing table {table} is reserved for {owner}"), help.to_owned());
+    None
 }
 
 fn parse_targets(

@@ -20,6 +20,13 @@ fn each_family_gets_its_targets_at_format_8() {
 }
 
 #[test]
+fn table_serves_both_families_at_format_11() {
+    let file = check(&format!("{UPLINK}table = 100"), "p").parsed_policy.unwrap();
+    assert_eq!(file.uplinks.iter().map(|it| it.table).collect::<Vec<_>>(), [Some(100); 2]);
+    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
+}
+
+#[test]
 fn unusable_uplinks_are_refused() {
     for (text, expected) in [
         (UPLINK.replace("fe80::1", "192.0.2.253"), "two gateways"),
@@ -29,6 +36,16 @@ fn unusable_uplinks_are_refused() {
         (UPLINK.replace("wan1", "wan1\\n"), "not a valid port name"),
         (format!("{UPLINK}keep_sessions = 'udp'"), "keep_sessions"),
         (UPLINK.replace("fibre", "cable") + UPLINK, "`cable` already uses"),
+        (format!("{UPLINK}table = 0"), "table"),
+        (format!("{UPLINK}table = 254"), "reserved for the kernel"),
+        (format!("{UPLINK}table = 7410"), "reserved for Tidegate"),
+        (
+            format!(
+                "{UPLINK}table = 100\n{}table = 100",
+                UPLINK.replace("fibre", "cable").replace("wan1", "wan2")
+            ),
+            "reserved for uplink `fibre`",
+        ),
     ] {
         assert!(errors(&text).concat().contains(expected), "{text}");
     }

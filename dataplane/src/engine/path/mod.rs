@@ -51,7 +51,7 @@ pub(in crate::engine) struct SessionRoute {
     pub(in crate::engine) new_zone: Option<ZoneId>,
 }
 
-/// The outcomes of the table in `docs/operating/two-uplinks.md#the-path-of-a-flow`.
+/// The outcomes of the table in `docs/reference/session-behaviour.md#the-path-of-a-flow`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PathRule {
     /// Row 1: the route refuses the packet, or still has the session's next hop.

@@ -60,18 +60,31 @@ pub(super) fn route_report(
         }
     }
     let mut routes_left: usize = MAX_COMPARED_ROUTES;
-    let mut summarise = |table: &RouteTable| -> RuleTable {
+    let has_table = |uplink: &UplinkStatus, id: u32| uplink.table.is_some_and(|it| it.id == id);
+    let mut summarise = |id: u32, table: &RouteTable| -> RuleTable {
         routes_left = routes_left.checked_sub(table.len())?;
         let mut routes: BTreeSet<ZoneRoute> = BTreeSet::new();
         for prefix in table.prefixes().iter() {
-            if let Some(Route::Via(hops)) = table.get(prefix) {
+            if let Some(Route::Via(hops)) = table.get(prefix)
+                && !uplinks.iter().any(|it| has_table(it, id) && default_prefix(it) == *prefix)
+            {
                 routes.extend(hops.iter().filter_map(|hop| zone_route(prefix, hop)));
             }
         }
         Some(routes)
     };
+    let selected_table = |uplink: &UplinkStatus| {
+        let (id, port) = (uplink.table?.id, ports.iter().find(|it| it.name == uplink.port)?);
+        let route = ZoneRoute { prefix: default_prefix(uplink).to_string(), zone: port.zone.clone() };
+        forwarding.routes.selected_tables.contains(&(id, uplink.gateway.is_ipv6())).then_some((id, route))
+    };
     NodeReadiness {
-        rule_tables: forwarding.routes.transit_tables().map(|(id, table)| (id, summarise(table))).collect(),
+        rule_tables: forwarding
+            .routes
+            .transit_tables()
+            .map(|(id, table)| (id, summarise(id, table)))
+            .collect(),
+        selected_uplink_tables: uplinks.iter().filter_map(selected_table).collect(),
         ports: ports
             .iter()
             .map(|port| PortReadiness {
@@ -97,6 +110,10 @@ pub(super) fn route_report(
         omits_specific_routes,
         ..NodeReadiness::default()
     }
+}
+
+fn default_prefix(uplink: &UplinkStatus) -> IpNet {
+    if uplink.gateway.is_ipv6() { Ipv6Net::default().into() } else { Ipv4Net::default().into() }
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::UplinkState;
 use tidegate_health::condition::Condition;
-use tidegate_health::uplink::{TICK_MS, UplinkHealth, is_selected};
+use tidegate_health::uplink::{TICK_MS, UplinkHealth, is_healthiest, is_selected};
 use tidegate_netlink::ForwardingState;
 use tidegate_rules::Uplink;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -87,6 +87,11 @@ impl Uplinks {
         is_selected(probe.health_and_priority(), family.map(UplinkProbe::health_and_priority))
     }
 
+    fn is_healthiest(&self, probe: &UplinkProbe) -> bool {
+        let family = self.family(probe.settings.gateway.is_ipv6());
+        is_healthiest(probe.health_and_priority().0, family.map(|it| it.health_and_priority().0))
+    }
+
     fn end_hold_of_selected(&mut self) {
         let selected: Vec<_> = self.probes.iter().map(|it| self.is_selected(it)).collect();
         self.probes
@@ -101,7 +106,7 @@ impl Uplinks {
         let route = |probe: &UplinkProbe| {
             let index =
                 self.family(probe.settings.gateway.is_ipv6()).position(|it| it.settings == probe.settings)?;
-            probe.route(index as u32, self.is_selected(probe), core, kernel)
+            probe.route(index as u32, self.is_selected(probe), self.is_healthiest(probe), core, kernel)
         };
         let routes: Vec<_> = self.probes.iter().map(route).collect();
         let installable: Vec<_> = routes.iter().flatten().copied().collect();
@@ -119,14 +124,26 @@ impl Uplinks {
                 family_name(is_v6)
             ))
         });
+        let table_overrides = self.probes.iter().filter_map(|probe| {
+            let (table, gateway) = (probe.settings.table?, probe.settings.gateway);
+            let metric: u32 = kernel.uplink_routes.overriding_metric_in(table, gateway)?;
+            Some(format!(
+                "another default route in table {table} keeps the hosts of {} from falling back; run `ip{} route \
+                 del default table {table} metric {metric}`, and remove the route from the network configuration",
+                probe.label(),
+                if gateway.is_ipv6() { " -6" } else { "" }
+            ))
+        });
         overrides
+            .chain(table_overrides)
             .chain(error_of(None).map(|error| format!("cannot update the uplinks' routes: {error}")))
             .collect()
     }
 
     /// Updates the status and the conditions, and records an event for each change.
     fn publish(&mut self, core: &NodeCore, problems: &ProblemRegistry) {
-        let statuses: Vec<_> = self.probes.iter().map(|it| it.status(self.is_selected(it))).collect();
+        let statuses: Vec<_> =
+            self.probes.iter().map(|it| it.status(self.is_selected(it), self.is_healthiest(it))).collect();
         self.announced_states.retain(|known, _| self.probes.iter().any(|it| it.label() == *known));
         let (mut with_backup, mut without_backup, mut lossy) = (Vec::new(), Vec::new(), Vec::new());
         let is_down = |probe: &UplinkProbe| probe.health_and_priority().0.is_down();

@@ -7,7 +7,7 @@ use crate::core::NodeCore;
 use crate::node::Node;
 use std::net::IpAddr;
 use std::time::Instant;
-use tidegate_api::{ServiceState, UplinkState, UplinkStatus};
+use tidegate_api::{ServiceState, UplinkState, UplinkStatus, UplinkTable};
 use tidegate_health::uplink::{TICKS_PER_S, UplinkHealth, UplinkMonitor};
 use tidegate_netlink::{ForwardingState, PortState, UplinkHop, UplinkRouteSpec, loosen_reverse_path_filter};
 use tidegate_rules::Uplink;
@@ -211,6 +211,7 @@ impl UplinkProbe {
         &self,
         index: u32,
         is_selected: bool,
+        is_healthiest: bool,
         core: &NodeCore,
         kernel: &ForwardingState,
     ) -> Option<UplinkRouteSpec> {
@@ -220,6 +221,7 @@ impl UplinkProbe {
             index,
             weight: self.settings.weight,
             is_selected,
+            table: self.settings.table.filter(|_| is_healthiest),
             is_recovering: self.monitor.effective_health() == UplinkHealth::Recovering,
             has_failed: self.monitor.has_failed() || self.service_outage_ticks >= SERVICE_OUTAGE_TICKS_MAX,
             source: kernel.own_address_near(port.id, hop.gateway).map(|it| it.addr()),
@@ -227,7 +229,7 @@ impl UplinkProbe {
         })
     }
 
-    pub(super) fn status(&self, in_use: bool) -> UplinkStatus {
+    pub(super) fn status(&self, in_use: bool, is_healthiest: bool) -> UplinkStatus {
         let Uplink { name, port, gateway, targets, .. } = &self.settings;
         let (state, reason) = match self.monitor.health() {
             UplinkHealth::Up => (UplinkState::Up, None),
@@ -247,6 +249,7 @@ impl UplinkProbe {
             gateway: *gateway,
             state,
             reason: self.obstacle.as_deref().or(reason).map(str::to_owned),
+            table: self.settings.table.map(|id| UplinkTable { id, has_route: is_healthiest }),
             in_use: in_use && self.monitor.health() != UplinkHealth::Stopped,
             latency_ms,
             loss_percent: self

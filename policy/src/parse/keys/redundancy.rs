@@ -78,6 +78,10 @@ crate::table_keys! {
         "hold_s": Integer(0, 3600), Literal("10"), format 8;
         /// The sessions that stay on this uplink when one with a lower `priority` number returns.
         "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""all""#), format 9;
+        /// A routing table for your own `ip rule`. It has this uplink's default route unless another uplink is
+        /// healthier, so that [chosen hosts](../operating/two-uplinks.md#chosen-hosts-on-provider-2) can fall back.
+        /// The tables 252 to 255 and 7400 to 7499 are reserved.
+        "table": Integer(1, u32::MAX), Optional, format 11;
         /// Comment on the uplink.
         "description": Text("text"), Optional, format 8;
     }

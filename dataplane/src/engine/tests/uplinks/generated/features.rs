@@ -173,13 +173,23 @@ impl Routing {
             Routing::TableForProvider => (provider_networks(ProviderB).to_vec(), ProviderB),
             _ => return,
         };
-        let default = ["0.0.0.0/0", "::/0"][family].parse().unwrap();
-        let lookup = |table, suppress_prefix_len| {
-            RoutingRule::match_all(default, RoutingAction::Lookup { table, suppress_prefix_len })
-        };
-        let by_source = sources.into_iter().map(|from| RoutingRule { from, ..lookup(TableId(1), None) });
-        let rules = [lookup(TableId::MAIN, Some(0))].into_iter().chain(by_source);
-        builder.route_in_table(TableId(1), default, via(provider));
-        builder.set_routing_rules(rules.chain([lookup(TableId::MAIN, None)]));
+        add_rules(builder, family, sources, provider);
     }
+}
+
+/// Sends `sources` to a table with a default route through `provider`, unless the main table has a specific route.
+pub(super) fn add_rules(
+    builder: &mut SnapshotBuilder,
+    family: usize,
+    sources: Vec<IpNet>,
+    provider: Neighbour,
+) {
+    let default = ["0.0.0.0/0", "::/0"][family].parse().unwrap();
+    let lookup = |table, suppress_prefix_len| {
+        RoutingRule::match_all(default, RoutingAction::Lookup { table, suppress_prefix_len })
+    };
+    let by_source = sources.into_iter().map(|from| RoutingRule { from, ..lookup(TableId(1), None) });
+    let rules = [lookup(TableId::MAIN, Some(0))].into_iter().chain(by_source);
+    builder.route_in_table(TableId(1), default, Route::Via(vec![provider.next_hop(family)]));
+    builder.set_routing_rules(rules.chain([lookup(TableId::MAIN, None)]));
 }

@@ -15,6 +15,7 @@ const LASTING_FAULT_OBSERVED_MS: u64 = 35_000;
 struct Linux {
     source: Addr,
     /// Linux knows no lossy lines. Tidegate may avoid a lossy primary line only with the flows that start afterwards.
+    /// The operator has asked a rule's flows to leave a lossy line, unless it has answered them.
     ignores_loss: bool,
 }
 
@@ -28,7 +29,10 @@ impl Linux {
             _ => ip(PUBLIC_B[family]),
         };
         let is_older = flow.from != Lan || !world.health.contains(&UplinkHealth::Lossy);
-        Linux { source, ignores_loss: is_older && !world.plan.shares_load }
+        let falls_back = world.plan.rule == Some(RuleTable::OfUplink)
+            && flow.sent.src == ip(HOST[family])
+            && flow.kind == Kind::OneWay;
+        Linux { source, ignores_loss: is_older && !world.plan.shares_load && !falls_back }
     }
 
     fn works(&self, world: &World, flow: &Conversation) -> bool {
@@ -55,7 +59,7 @@ fn conversations(plan: &Plan, fault_ms: u64) -> Vec<Conversation> {
         (ProviderB, REMOTE, PUBLIC_B),
     ];
     let mut flows = Vec::new();
-    for (from, client, server) in parties {
+    for (from, client, server) in parties.into_iter().chain(plan.rule.map(|_| (Lan, HOST, TRUNK))) {
         for kind in [Kind::Tcp, Kind::Udp, Kind::OneWay] {
             for start_ms in [0, FAULT_START_MS + fault_ms - 1_000] {
                 let (number, protocol) =
@@ -111,8 +115,13 @@ fn complaint(world: &mut World, flow: &Conversation, linux: &Linux) -> Option<&'
             return Some("a private connection was reset, although it cannot start again elsewhere");
         }
     }
-    let is_excluded = flow.answered_on == Some(ProviderB)
-        && !plan.shares_load
+    let has_rule = plan.rule.is_some() && flow.sent.src == ip(HOST[plan.scenario.2]);
+    let can_fail_back = match flow.answered_on {
+        Some(ProviderB) => !plan.shares_load,
+        Some(ProviderA) => has_rule,
+        _ => false,
+    };
+    let is_excluded = can_fail_back
         && (plan.keep_sessions == Some("none")
             || plan.keep_sessions == Some("tcp") && flow.kind != Kind::Tcp);
     let has_ended_in_outage = matches!(plan.fault, Fault::Silence | Fault::NoCarrier)

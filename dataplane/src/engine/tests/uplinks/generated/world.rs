@@ -2,11 +2,13 @@
 
 use super::*;
 use crate::engine::tests::nat::parse_output;
-use tidegate_health::uplink::{TICK_MS, UplinkHealth, UplinkMonitor, is_selected};
+use tidegate_health::uplink::{TICK_MS, UplinkHealth, UplinkMonitor, is_healthiest, is_selected};
 
 pub(super) const PROVIDERS: [Neighbour; 2] = [ProviderA, ProviderB];
 /// A server that admits only provider A.
 pub(super) const PARTNER: [&str; 2] = ["203.0.113.8", "2001:db8:ffff::8"];
+/// A server that admits only provider B.
+pub(super) const TRUNK: [&str; 2] = ["203.0.113.6", "2001:db8:ffff::6"];
 /// A private network at the end of line B.
 pub(super) const HEAD_OFFICE: [&str; 2] = ["10.30.0.5", "fd81:30::5"];
 /// Untranslated hosts, whose addresses only provider A carries, and both providers.
@@ -34,6 +36,15 @@ pub(super) enum Nodes {
     Asymmetric,
 }
 
+/// The table of a rule that sends `HOST` through provider B.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum RuleTable {
+    /// The operator has added the route.
+    Static,
+    /// It is the uplink's `table`.
+    OfUplink,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Plan {
     pub(super) scenario: Scenario,
@@ -44,6 +55,7 @@ pub(super) struct Plan {
     pub(super) faulty_line: Neighbour,
     pub(super) fault: Fault,
     pub(super) fault_ms: u64,
+    pub(super) rule: Option<RuleTable>,
 }
 
 impl Plan {
@@ -60,6 +72,9 @@ impl Plan {
             faulty_line: choices.pick(&[ProviderA, ProviderA, ProviderB]),
             fault,
             fault_ms: if fault == LosesHalfOfProbes { LASTING_MS } else { fault_ms },
+            rule: choices
+                .pick(&[None, None, Some(RuleTable::Static), Some(RuleTable::OfUplink)])
+                .filter(|it| *it == RuleTable::Static || keep_sessions.is_some()),
         }
     }
 
@@ -114,7 +129,10 @@ impl World {
         !self.is_dead(line)
             && match HEAD_OFFICE.map(ip).contains(&dst) {
                 true => line == ProviderB,
-                false => is_source_accepted && (line == ProviderA || !PARTNER.map(ip).contains(&dst)),
+                false => {
+                    is_source_accepted
+                        && !if line == ProviderA { TRUNK } else { PARTNER }.map(ip).contains(&dst)
+                }
             }
     }
 
@@ -147,13 +165,21 @@ impl World {
         (0..2).filter(|n| is_selected(all[*n], all.into_iter())).map(|n| PROVIDERS[n]).collect()
     }
 
+    fn rule_table_has_route(&self, health: [UplinkHealth; 2]) -> bool {
+        self.plan.rule.is_some_and(|table| match table {
+            RuleTable::Static => health[1] != UplinkHealth::Unusable,
+            RuleTable::OfUplink => is_healthiest(health[1], health.into_iter()),
+        })
+    }
+
     /// Returns the line of the best route that `health` would give to a flow.
     pub(super) fn best_line(&self, health: [UplinkHealth; 2], flow: &Tuple) -> Neighbour {
         let (family, routes) = (self.plan.scenario.2, &self.site.cluster.nodes[0].engine.shard_state.routes);
         let hops: Vec<_> = self.selected(health).iter().map(|it| it.next_hop(family)).collect();
         let has_private_route = flow.dst == ip(HEAD_OFFICE[family]) && health[1] != UplinkHealth::Unusable;
         let port = routes.best_hop(&hops, routes.flow_hash(flow)).unwrap().port;
-        if has_private_route || port == Some(WAN2) { ProviderB } else { ProviderA }
+        let follows_rule = flow.src == ip(HOST[family]) && self.rule_table_has_route(health);
+        if has_private_route || follows_rule || port == Some(WAN2) { ProviderB } else { ProviderA }
     }
 
     fn install_routes(&mut self) {
@@ -162,9 +188,14 @@ impl World {
         let (unplugged, plugged): (Vec<_>, Vec<_>) = PROVIDERS.into_iter().partition(is_unplugged);
         self.site.down_port = unplugged.first().map(|it| it.port());
         self.routes_changed_at_ms = self.now_ms;
+        let has_rule_route = self.rule_table_has_route(self.health);
         for node in [1, 2] {
             self.site.install_snapshot(node, |builder| {
                 network::add_default_routes(builder, &selected, &plugged);
+                if has_rule_route {
+                    let family = plan.scenario.2;
+                    features::add_rules(builder, family, vec![ip(HOST[family]).to_ip().into()], ProviderB);
+                }
                 for (host, via) in [(SINGLE_HOMED, Lan), (DUAL_HOMED, Lan), (HEAD_OFFICE, ProviderB)] {
                     if !unplugged.contains(&via) {
                         let family = plan.scenario.2;

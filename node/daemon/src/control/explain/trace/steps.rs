@@ -60,13 +60,15 @@ impl FlowTracer<'_> {
             }
             _ => String::new(),
         };
+        let rule: Option<&str> = self.routes.diverting_rule(&key).filter(|_| !trace.has_session);
+        let rule: String = rule.map(|text| format!(", by routing rule `{text}`")).unwrap_or_default();
         let hairpin: &str = if port == query.ingress && port != TUNNEL_PORT {
             "; the packet leaves by its ingress interface (hairpin routing, which is supported)"
         } else {
             ""
         };
         trace.next_hop = Some((port, next_hop));
-        trace.add_step("route", format!("interface {}{via}{choice}{hairpin}", self.port_name(port)));
+        trace.add_step("route", format!("interface {}{via}{rule}{choice}{hairpin}", self.port_name(port)));
     }
 
     fn describe_rule(&self, query: &FlowQuery, decision: PolicyDecision, trace: &mut FlowTrace) {
@@ -164,7 +166,7 @@ fn describe_path_rule(rule: PathRule) -> String {
         PathRule::Ends => (5, "is about to end, so that the host can start again on the best route"),
         PathRule::Waits => (6, "waits for its route to return"),
     };
-    format!("the session {result} (row {row} of the path table in two-uplinks.md)")
+    format!("the session {result} (row {row} of the path table in session-behaviour.md)")
 }
 
 fn describe_translation(received: &Tuple, real: &Tuple) -> String {

@@ -1,6 +1,8 @@
 //! Tests the policy and the uplinks of `docs/operating/two-uplinks.md`. Only addresses and interface names are
 //! replaced.
 
+mod chosen_hosts;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -17,7 +19,7 @@ use crate::common::two_providers::{
 };
 use crate::common::{ATTEMPT_TIMEOUT, WAIT_TIMEOUT, lab_name_prefix, now, parse_ip, sleep, wait_until};
 
-const MANUAL_PAGE: &str = include_str!("../../../docs/operating/two-uplinks.md");
+const MANUAL_PAGE: &str = include_str!("../../../../docs/operating/two-uplinks.md");
 /// The page's other IPv4 target stays dead.
 const PING_TARGETS: [&str; 2] = ["198.51.100.2", "2001:db8:ffff::1"];
 /// Longer than a group takes to move because of a lost uplink.
@@ -25,7 +27,7 @@ const HANDOVER_TIME: Duration = Duration::from_secs(8);
 
 /// The page's names and addresses, each with its counterpart in the lab. The order matters where one text is
 /// a prefix of another.
-const REPLACEMENTS: [(&str, &str); 12] = [
+const REPLACEMENTS: [(&str, &str); 14] = [
     ("wan1", FIRST_PROVIDER.interface),
     ("192.0.2.254", FIRST_PROVIDER.gateways[0]),
     ("2001:db8:a::fe", FIRST_PROVIDER.gateways[1]),
@@ -37,13 +39,17 @@ const REPLACEMENTS: [(&str, &str); 12] = [
     ("2001:db8:b::100", SECOND_PROVIDER.prefix_next_hop),
     (r#""10.1.0.1", "fd00:1::1""#, r#""10.81.2.254", "fd81:2::254""#),
     ("10.1.0.10", "10.81.2.10"),
+    ("10.1.0.20", "10.81.2.10"),
+    ("fd00:1::20", "fd81:2::10"),
     ("fd00:1::", "fd81:2::"),
 ];
 
 /// Returns the first code block after `heading`, adapted to the lab.
 fn code_block(heading: &str) -> String {
     let block = MANUAL_PAGE.split_once(heading).unwrap().1.split("```").nth(1).unwrap();
-    REPLACEMENTS.iter().fold(block["toml".len()..].to_owned(), |text, (page, lab)| text.replace(page, lab))
+    REPLACEMENTS
+        .iter()
+        .fold(block.split_once('\n').unwrap().1.to_owned(), |text, (page, lab)| text.replace(page, lab))
 }
 
 fn policy_without_uplinks() -> String {
