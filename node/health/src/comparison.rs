@@ -186,8 +186,12 @@ mod tests {
         let with_rule =
             NodeReadiness { rule_tables: [(100, Some([route.clone()].into()))].into(), ..Default::default() };
         let without = NodeReadiness::default();
-        // The peer is silent, has the rule, or has lost it too. It has the rule at the end.
-        for (meanwhile, issue_count) in [(None, 1), (Some(&with_rule), 1), (Some(&without), 0)] {
+        let port = crate::report::PortReadiness { zone: "dmz".into(), ..Default::default() };
+        let unplugged = NodeReadiness { ports: vec![port], ..Default::default() };
+        // The peer is silent, has the rule, has no carrier there, or has lost the rule too. It has the rule at the end.
+        for (meanwhile, issue_count) in
+            [(None, 1), (Some(&with_rule), 1), (Some(&unplugged), 1), (Some(&without), 0)]
+        {
             let mut restarted = PeerComparator::default();
             restarted.route_history.restore(vec![(100, route.clone())]);
             restarted.set_peers(&[2]);

@@ -130,7 +130,7 @@ impl SpecificRouteHistory {
         self.seen_in_rule_tables.extend(routes.into_iter().map(|route| (route, None)));
     }
 
-    /// Forgets the routes in the rules' tables that none of `all_nodes` has.
+    /// Forgets the routes in the rules' tables that none of `all_nodes` has. A port that is down only hides its routes.
     pub(crate) fn forget_removed<'a>(
         &mut self,
         all_nodes: impl Iterator<Item = &'a NodeReadiness> + Clone,
@@ -138,7 +138,9 @@ impl SpecificRouteHistory {
     ) {
         self.seen_in_rule_tables.retain(|(table, route), missing_since| {
             let mut tables = all_nodes.clone().filter_map(|node| node.rule_tables.get(table));
-            let exists: bool = tables.any(|routes| routes.as_ref().is_none_or(|it| it.contains(route)));
+            let mut ports = all_nodes.clone().flat_map(|node| &node.ports);
+            let exists: bool = tables.any(|routes| routes.as_ref().is_none_or(|it| it.contains(route)))
+                || ports.any(|port| port.zone == route.zone && !port.carries_traffic);
             *missing_since = (!exists).then(|| missing_since.unwrap_or(now));
             missing_since.is_none_or(|since| now.ms_since(since) < FORGET_AFTER_MS)
         });
