@@ -114,6 +114,18 @@ tidegate cluster init --name edge --address 127.0.0.1 >/tmp/said 2>&1 && fail "a
 grep -q 'a witness cannot create a cluster' /tmp/said || fail "$(cat /tmp/said)"
 [ ! -e /var/lib/tidegate/services.nft ] || fail "the witness kept the firewall's saved services rules"
 ok "a witness runs without privileges"
+for pair in a b; do
+    sed -n '/^# .etc.tidegate.witness-b.toml/,/^```/p' /usr/share/doc/tidegate/docs/operating/several-pairs.md |
+        sed "\$d; s/witness-b/witness-$pair/" >"/etc/tidegate/witness-$pair.toml"
+    systemctl start "tidegate-witness@$pair" || fail "the witness of pair $pair does not start"
+done
+for pair in a b; do
+    tidegate --control "/run/tidegate-witness-$pair/control.sock" status -o json | grep -q "\"witness-$pair\"" ||
+        fail "the witness of pair $pair does not answer"
+done
+systemctl stop 'tidegate-witness@*'
+[ -x /usr/lib/tidegate/apply-policy ] || fail "apply-policy is missing"
+ok "one machine runs the witnesses of two pairs"
 systemctl stop "$unit"
 unit=tidegate.service
 mv /etc/tidegate/firewall.toml /etc/tidegate/node.toml

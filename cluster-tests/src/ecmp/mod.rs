@@ -4,16 +4,18 @@
 //! nodes run the manual's recipes with the lab's addresses, and learn all their routes through BGP.
 
 mod faults;
+mod pairs;
 mod routing_daemon;
 
 pub use faults::{Fault, SiteTraffic};
+pub use pairs::PairsSite;
 pub use routing_daemon::Suite;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use crate::LabError;
-use crate::lab::{DEFAULT_POLICY, Lab, LabSpec, set_kernel_forwarding};
+use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, set_kernel_forwarding};
 use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{Netns, StopFlag};
 use routing_daemon::RoutingDaemon;
@@ -50,10 +52,9 @@ destination = "198.51.100.2"
 address = "public"
 "#;
 
-/// Returns a code block that follows `heading` in the manual page.
-fn code_block(heading: &str, index: usize) -> Result<&'static str, LabError> {
-    let find =
-        || Some(MANUAL_PAGE.split_once(heading)?.1.split("```").nth(2 * index + 1)?.split_once('\n')?.1);
+/// Returns a code block that follows `heading` in a page of the manual.
+fn code_block(page: &'static str, heading: &str, index: usize) -> Result<&'static str, LabError> {
+    let find = || Some(page.split_once(heading)?.1.split("```").nth(2 * index + 1)?.split_once('\n')?.1);
     find().ok_or_else(|| check_failed(format!("the manual has no code block {index} after `{heading}`")))
 }
 
@@ -61,7 +62,8 @@ fn code_block(heading: &str, index: usize) -> Result<&'static str, LabError> {
 pub fn adapt_spec(spec: &mut LabSpec) -> Result<(), LabError> {
     let zones: &str = DEFAULT_POLICY.split("[[application]]").next().unwrap_or_default();
     let zones: String = zones.replace("[replication]\n", &format!("[replication]\n{FIXED_PARK_TIME}"));
-    spec.policy = Some(format!("{zones}{}{OUTBOUND_POLICY}", code_block("### NAT with ECMP", 0)?));
+    spec.policy =
+        Some(format!("{zones}{}{OUTBOUND_POLICY}", code_block(MANUAL_PAGE, "### NAT with ECMP", 0)?));
     (spec.second_cluster_address, spec.ready_file, spec.prioritize_daemons) = (true, true, true);
     Ok(())
 }
@@ -97,15 +99,7 @@ impl<'a> BgpSite<'a> {
     }
 
     fn start_routing(&mut self, node: u32) -> Result<(), LabError> {
-        let heading: &str = if self.suite == Suite::Bird { "### BIRD" } else { "### FRR" };
-        let config: String = code_block(heading, 0)?
-            .replace("203.0.113.11", &format!("10.81.1.{node}"))
-            .replace("203.0.113.254", "10.81.1.10")
-            .replace("10.1.0.254", "10.81.2.10");
-        let member = self.lab.member(node);
-        let mut daemon =
-            RoutingDaemon::start(self.suite, member.netns(), &member.plan().dir, &config, self.stop)?;
-        daemon.follow_ready_file(code_block(heading, 1)?)?;
+        let daemon = start_node_routing(self.lab.member(node), self.suite, str::to_owned, self.stop)?;
         self.daemons_by_node.insert(node, daemon);
         Ok(())
     }
@@ -151,6 +145,30 @@ impl<'a> BgpSite<'a> {
     pub fn has_uplink_session(&self, node: u32) -> Result<bool, LabError> {
         Ok(self.routers[0].run(&format!("birdc show protocols node{node}"))?.contains("Established"))
     }
+}
+
+/// Runs the manual's recipe on a node. `edit_script` adapts the script that announces the routes.
+fn start_node_routing(
+    member: LabMember<'_>,
+    suite: Suite,
+    edit_script: impl Fn(&str) -> String,
+    stop: &StopFlag,
+) -> Result<RoutingDaemon, LabError> {
+    let heading: &str = if suite == Suite::Bird { "### BIRD" } else { "### FRR" };
+    let config: String = code_block(MANUAL_PAGE, heading, 0)?
+        .replace("203.0.113.11", &format!("203.0.113.1{}", member.number()));
+    let mut daemon =
+        RoutingDaemon::start(suite, member.netns(), &member.plan().dir, &with_lab_addresses(&config), stop)?;
+    daemon.follow_ready_file(&edit_script(code_block(MANUAL_PAGE, heading, 1)?))?;
+    Ok(daemon)
+}
+
+/// Replaces the manual's addresses of the routers, and those of the nodes, which end in 11 to 14.
+fn with_lab_addresses(text: &str) -> String {
+    text.replace("203.0.113.254", "10.81.1.10")
+        .replace("10.1.0.254", "10.81.2.10")
+        .replace("203.0.113.1", "10.81.1.")
+        .replace("10.1.0.1", "10.81.2.")
 }
 
 /// Makes `router` the gateway of a new host in the /24 `network`. The lab removes the host by its name.

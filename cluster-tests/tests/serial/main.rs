@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `bench_closed_loop`, `bench_connections`, `bench_frames`, `raw_endpoints` | every frame must arrive, and an endpoint that waits for a CPU loses frames |
 //! | `connections` | compares retransmissions with a separate run through the kernel |
-//! | `drills`, `ecmp` | checks interruptions against the product's guarantees |
+//! | `drills`, `ecmp`, `several_pairs` | checks interruptions against the product's guarantees |
 //! | `first_sync`, `flood`, `wireguard_flood` | sessions and handshakes must start at a given rate |
 //! | `fragment_torture`, `table_full` | counts packets that are sent in bursts |
 //! | `switchover` | a worker that waits for a CPU loses datagrams that the switchover itself would not |
@@ -32,6 +32,7 @@ mod wireguard_flood;
 mod slow {
     mod fragment_torture;
     mod million_sessions;
+    mod several_pairs;
 }
 
 mod lab_itself {
