@@ -37,7 +37,7 @@ expect() {
 }
 # COMMAND...: repeats the command until it succeeds, for at most a minute.
 soon() {
-  local deadline=$((SECONDS + 60))
+  local deadline=$((SECONDS + ${patience_s:-60}))
   until "$@" >/run/soon.log 2>&1; do
     [ $SECONDS -lt $deadline ] || { cat /run/soon.log; return 1; }
     sleep 0.5

@@ -8,6 +8,8 @@ hosts="left right node2"
 . "$(dirname "$0")/nics.sh"
 . "$(dirname "$0")/cluster.sh"
 mac=00:00:5e:00:01:33 no_fast_path='' rewire=true lan=switch
+# An emulated CPU needs up to a minute to verify the fast path of both nodes.
+patience_s=240
 [ "${1:-}" != trunk ] || rewire=use_vlan_above_bond lan=lan
 
 # NODE: the node's address on the right is behind the gateway, so its kernel gets frames for the virtual MAC address.
