@@ -1,7 +1,7 @@
 //! Decides whether a standby carries a share of a group's hosts, and when the active node recalls them
 //! (`docs/internals/virtual-addresses.md#sharing-hosts`).
 
-use super::{ElectionClusterView, ElectionInputs, GroupAdvert, QuorumDecision};
+use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
 use tidegate_dataplane::group::{GroupId, HostSharing, SharingNodes};
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -64,12 +64,12 @@ pub enum SharingFault {
 impl SharingFault {
     /// Only a peer that carries hosts can receive the replies to this node's hosts.
     fn find(group: GroupId, view: &ElectionClusterView<'_>) -> Option<SharingFault> {
-        let carries_hosts = |node: u16, advert: &GroupAdvert| {
-            advert.sharing == SharingState::Sharing
-                || advert.winning_claim.active_node.is_some_and(|it| it.node == node)
-        };
         let is_slow: bool = view.adverts.iter().any(|(node, adverts)| {
-            view.slow_peers.contains(node) && adverts.iter().any(|it| carries_hosts(*node, it))
+            view.slow_peers.contains(node)
+                && adverts.iter().any(|advert| {
+                    advert.sharing == SharingState::Sharing
+                        || advert.winning_claim.active_node.is_some_and(|it| it.node == *node)
+                })
         });
         let silent_port: Option<PortId> = view.probe_observations_for(group).silent_port;
         silent_port.map(Self::SilentPort).or(is_slow.then_some(Self::SlowReplication))

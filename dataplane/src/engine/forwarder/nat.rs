@@ -155,10 +155,11 @@ impl Forwarder {
         &self,
         state: &ShardState,
         ctx: &PacketContext,
-        params: &NatFlowParams,
+        flow: &PermittedFlow,
         now: Now,
     ) -> bool {
-        match self.plan_nat(state, ctx, params, now) {
+        let params = NatFlowParams::new(flow, None);
+        match self.plan_nat(state, ctx, &params, now) {
             Ok(PostNatSourceAddress::Unchanged) => {
                 first_packet_tuple(state, ctx, params.to_zone) == ctx.tuple
             }

@@ -6,7 +6,6 @@ use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::flow_steps::FlowStep;
-use crate::engine::forwarder::nat::NatFlowParams;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
 use crate::engine::{Forwarder, ShardState};
@@ -132,7 +131,7 @@ impl Forwarder {
         }
         self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
             .ok()
-            .filter(|flow| self.keeps_source_address(state, ctx, &NatFlowParams::new(flow, None), now))
+            .filter(|flow| self.keeps_source_address(state, ctx, flow, now))
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.
