@@ -63,7 +63,10 @@ impl Ring {
         }
         let mut forwarder = ForwarderLab::start_with_policy(kind, capacity, &policy, stop)?;
         if has_virtual_mac {
-            forwarder.lab().wait_gateways_reachable(stop)?;
+            run_script(
+                &forwarder.lab().client(),
+                "for _ in $(seq 20); do ping -c1 -W1 10.81.1.254 && exit; done; exit 1",
+            )?;
         }
         let node = forwarder.lab().node();
         let mut node_pids = Vec::from_iter(find_ksoftirqd(FORWARDER_CPU)?);
