@@ -153,6 +153,9 @@ fn sync_switch_failure_causes_no_failover() {
         }
     };
     let (active, standby) = pair.active_and_standby();
+    // Without a quorum, a node relies on probes only once one has been answered. The standby's first probe can precede
+    // the active node's first answer, and is repeated after two seconds.
+    sleep(Duration::from_secs(3));
     pair.assert_stays_active(active, "the switch has failed", || {
         set_sync_links(false);
         for (node, peer) in [(active, standby), (standby, active)] {
