@@ -159,7 +159,7 @@ impl GroupManager {
             groups: self.election.status().collect(),
             adverts_by_node: view.adverts.iter().map(|(node, adverts)| (*node, adverts.to_vec())).collect(),
             forwarding_adverts: detector.forwarding_adverts(),
-            reachable_nodes: view.live_peers.iter().map(|peer| peer.id.node).collect(),
+            reachable_nodes: view.live_peers.iter().map(|peer| peer.id).collect(),
             silent_nodes: view.members.iter().copied().filter(is_silent).collect(),
             groups_claimed_by_others: segments
                 .iter()

@@ -42,6 +42,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_config::Config;
 use tidegate_dataplane::group::{ActiveGroups, GroupId};
+use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_health::group::GroupHealth;
 use tidegate_health::report::ReadinessComparison;
@@ -68,7 +69,7 @@ pub(crate) struct ElectionSnapshot {
     /// The forwarding advertisements of the reachable nodes, by node number.
     pub(crate) forwarding_adverts: BTreeMap<u16, ForwardingAdvert>,
     /// Nodes that are reachable, directly or through other members.
-    reachable_nodes: Vec<u16>,
+    reachable_nodes: Vec<NodeIncarnation>,
     /// Nodes whose heartbeats have stopped, unlike those that have yet to send their first.
     silent_nodes: Vec<u16>,
     /// Groups whose addresses another node has recently claimed on the network.
@@ -81,19 +82,22 @@ impl ElectionSnapshot {
     }
 
     /// Returns the group's active node as seen from node `local_node`. An elected peer counts only if it is reachable
-    /// or has been seen answering for the addresses.
+    /// or has been seen answering for the addresses, and has not restarted since its election.
     pub(crate) fn active_node(&self, id: GroupId, local_node: u16) -> Option<u16> {
         let group = self.group(id)?;
         if group.address_announcement_seq != 0 {
             return Some(local_node);
         }
-        let active_node =
-            group.active_node_claim.active_node.map(|it| it.node).filter(|node| *node != local_node)?;
-        (self.is_reachable(active_node) || self.groups_claimed_by_others.contains(&id)).then_some(active_node)
+        let elected = group.active_node_claim.active_node.filter(|it| it.node != local_node)?;
+        let is_active = match self.reachable_nodes.iter().find(|it| it.node == elected.node) {
+            Some(running) => *running == elected,
+            None => self.groups_claimed_by_others.contains(&id),
+        };
+        is_active.then_some(elected.node)
     }
 
     pub(crate) fn is_reachable(&self, node: u16) -> bool {
-        self.reachable_nodes.contains(&node)
+        self.reachable_nodes.iter().any(|it| it.node == node)
     }
 
     /// Returns true if a switchover to `target` can be decided. That is so once the nodes agree on the group's active
@@ -293,21 +297,22 @@ impl RedundancyState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_dataplane::session::owner::NodeIncarnation;
     use tidegate_sync::groups::ActiveNodeClaim;
 
-    /// Fails if node 1 decides a switchover before the election, during a tie or before it has heard the target.
-    /// Also fails if it delays an ordinary switchover, or the refusal of a dead target.
+    /// Fails if node 1 decides a switchover before the election, during a tie, before it has heard the target, or
+    /// while the claim is from before a restart. Also fails if it delays an ordinary switchover, or the refusal
+    /// of a dead target.
     #[test]
     fn switchover_waits_only_for_undecided_election() {
         let group = GroupId(1);
         let vacant = ActiveNodeClaim::default();
-        let [first, second] = [1, 2]
-            .map(|node| vacant.next(Some(NodeIncarnation { node, incarnation: 1 }), Default::default()));
+        let ids = [(1, 1), (2, 2), (2, 1)].map(|(node, incarnation)| NodeIncarnation { node, incarnation });
+        let [first, second, before_restart] = ids.map(|id| vacant.next(Some(id), Default::default()));
         for (local, advertised, silent_nodes, target, expected) in [
             (first, Some(first), vec![], 2, true),
             (second, Some(second), vec![], 1, true),
             (vacant, Some(vacant), vec![], 2, false),
+            (before_restart, Some(before_restart), vec![], 1, false),
             (first, Some(second), vec![], 1, false),
             (first, None, vec![], 2, false),
             (first, None, vec![], 1, true),
@@ -334,7 +339,7 @@ mod tests {
                     relays_services: false,
                 }],
                 adverts_by_node: advertised.iter().map(|claim| (2, vec![advert(*claim)])).collect(),
-                reachable_nodes: advertised.iter().map(|_| 2).collect(),
+                reachable_nodes: advertised.iter().map(|_| ids[1]).collect(),
                 silent_nodes,
                 ..ElectionSnapshot::default()
             };
