@@ -67,7 +67,8 @@ fn switchover_waits_for_first_heartbeats() {
     });
     let (first, second, stop) = (lab.member(1), lab.member(2), StopFlag::default());
     lab.form_cluster(&stop, |_| ()).unwrap();
-    first.switch_over(second).unwrap();
+    // Either node can be the first to be ready.
+    first.json(&["cluster", "switchover", "--if-needed", "--to", second.name()]).unwrap();
     wait_for_active_node(&lab, 2);
 
     first.kill().unwrap();
