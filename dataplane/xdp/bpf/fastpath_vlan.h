@@ -22,7 +22,13 @@ static __always_inline __u64 frame_tag_len(struct ethhdr *eth)
 static __always_inline int is_for_interface(struct ethhdr *eth, const __u8 *own_mac, __u32 vlan,
 					    const struct port_config *config)
 {
-	return !mac_differs(eth->h_dest, own_mac) || (config->has_virtual_macs && find_virtual_mac(eth->h_dest, vlan));
+	if (!mac_differs(eth->h_dest, own_mac))
+		return 1;
+	if (!config->has_virtual_macs)
+		return 0;
+	if (!(mac_differs(eth->h_dest, config->first_virtual_mac.mac) | (vlan ^ config->first_virtual_mac.vlan)))
+		return config->first_virtual_mac.expires_ns > bpf_ktime_get_coarse_ns();
+	return !!find_virtual_mac(eth->h_dest, vlan);
 }
 
 // Returns the port id + 1 of the interface that the frame is addressed to, or 0 if the frame must take the slow

@@ -148,6 +148,12 @@ struct port_config {
 	__u8 padding;
 	// A bitmap of the VLANs that are exempt from `nat_uses_local_addresses`. VLAN 0 means untagged.
 	__u8 vlans_without_nat[(VLAN_ID_MASK + 1) / 8];
+	// A copy of the first accepted entry of `virtual_macs`, which saves the fast path a hash lookup.
+	struct {
+		__u8 mac[ETH_ALEN];
+		__u16 vlan;
+		__u64 expires_ns;
+	} first_virtual_mac;
 };
 
 struct {

@@ -5,7 +5,8 @@ use crate::error::PortError;
 use std::collections::BTreeSet;
 use tidegate_dataplane::group::ServiceEndpoint;
 
-pub(super) const CONFIG_LEN: usize = 48 + 4096 / 8;
+const VLAN_BITMAP_END: usize = 48 + 4096 / 8;
+pub(super) const CONFIG_LEN: usize = VLAN_BITMAP_END + 16;
 /// The interface on which the kernel pretends to receive the frames of a test run.
 const LOOPBACK_IFINDEX: u32 = 1;
 
@@ -27,6 +28,8 @@ pub(super) struct ProgramConfig {
     pub(super) is_bridge: bool,
     pub(super) has_virtual_macs: bool,
     pub(super) vlans_without_nat: [u128; 32],
+    /// The key in the map `virtual_macs`, and the end of its lease.
+    pub(super) first_virtual_mac: [[u8; 8]; 2],
 }
 
 impl ProgramConfig {
@@ -47,7 +50,9 @@ impl ProgramConfig {
         out[44] = u8::from(self.has_local_senders);
         out[45] = u8::from(self.is_bridge);
         out[46] = u8::from(self.has_virtual_macs);
-        out[48..].copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
+        out[48..VLAN_BITMAP_END]
+            .copy_from_slice(self.vlans_without_nat.map(u128::to_le_bytes).as_flattened());
+        out[VLAN_BITMAP_END..].copy_from_slice(self.first_virtual_mac.as_flattened());
         out
     }
 }

@@ -24,11 +24,15 @@ pub struct VirtualMacEntry {
 }
 
 impl VirtualMacEntry {
+    /// Returns the end of the lease on the programs' clock, unless that has passed.
+    fn expires_ns(self) -> Option<u64> {
+        let remaining = self.accepted_until?.checked_duration_since(Instant::now())?;
+        Some(sys::monotonic_ns() + remaining.as_nanos() as u64)
+    }
+
     fn to_bytes(self) -> [u8; 16] {
-        let remaining = self.accepted_until.and_then(|at| at.checked_duration_since(Instant::now()));
-        let expires_ns: u64 = remaining.map_or(0, |it| sys::monotonic_ns() + it.as_nanos() as u64);
         let mut bytes: [u8; 16] = [0; 16];
-        bytes[..8].copy_from_slice(&expires_ns.to_ne_bytes());
+        bytes[..8].copy_from_slice(&self.expires_ns().unwrap_or(0).to_ne_bytes());
         bytes[8..14].copy_from_slice(&self.own_mac.0);
         bytes
     }
@@ -60,6 +64,11 @@ impl XdpProgram {
                 self.virtual_macs.insert(*key, *entry);
             }
         }
-        self.update_config(ProgramConfig { has_virtual_macs: !entries.is_empty(), ..self.config })
+        let first_virtual_mac = entries
+            .iter()
+            .find_map(|(key, entry)| Some([key_bytes(*key), entry.expires_ns()?.to_ne_bytes()]))
+            .unwrap_or_default();
+        let has_virtual_macs = !entries.is_empty();
+        self.update_config(ProgramConfig { has_virtual_macs, first_virtual_mac, ..self.config })
     }
 }

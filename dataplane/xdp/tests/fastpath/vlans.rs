@@ -2,6 +2,8 @@
 
 use super::tcp::drive::FastPathDriver;
 use super::*;
+use std::time::{Duration, Instant};
+use tidegate_xdp::program::VirtualMacEntry;
 
 const DOT1Q: u16 = 0x8100;
 const DOT1AD: u16 = 0x88a8;
@@ -102,5 +104,49 @@ fn pushed_and_popped_tags_match_engine() {
 fn rewritten_tags_match_engine() {
     for seed in 1..=4 {
         compare_with_engine(&mut Trunk::new([1, 0x234]), seed);
+    }
+}
+
+/// A trunk whose hosts send to a virtual MAC address.
+struct VirtualMacTrunk(Trunk);
+
+impl VirtualMacTrunk {
+    const MAC: Mac = Mac([0, 0, 0x5e, 0, 1, 1]);
+
+    fn accept_on(&mut self, ports: &[PortId]) {
+        let entries = PORTS.map(|port| {
+            let lease = Duration::from_secs(if ports.contains(&port) { 3_600 } else { 0 });
+            let entry =
+                VirtualMacEntry { own_mac: port_mac(port), accepted_until: Some(Instant::now() + lease) };
+            ((self.0.vlans[usize::from(port.0)], Self::MAC), entry)
+        });
+        self.0.fastpath.programs[0].set_virtual_macs(&entries.into()).unwrap();
+    }
+}
+
+impl FastPathDriver for VirtualMacTrunk {
+    fn attach(&mut self, engine: &mut Engine) {
+        self.0.attach(engine);
+    }
+
+    fn forward(&mut self, port: PortId, frame: &mut Vec<u8>) -> bool {
+        let [vlan, egress_vlan] = [port.0, 1 - port.0].map(|index| self.0.vlans[usize::from(index)]);
+        let mut sent = in_vlan(&[&Self::MAC.0, &frame[6..]].concat(), vlan, 0);
+        self.accept_on(&[PortId(1 - port.0)]);
+        assert!(!self.0.fastpath.run(PORTS[0], &mut sent.clone()), "only the other VLAN has a lease");
+        self.accept_on(&PORTS);
+        let is_forwarded = frame.starts_with(&port_mac(port).0) && self.0.fastpath.run(PORTS[0], &mut sent);
+        if is_forwarded {
+            *frame = [&sent[..12], &sent[if egress_vlan == 0 { 12 } else { 16 }..]].concat();
+        }
+        is_forwarded
+    }
+}
+
+/// Fails if the fast path ignores the first or a later virtual MAC address, or applies a lease to another VLAN.
+#[root_test]
+fn frames_for_virtual_mac_match_engine() {
+    for (seed, vlans) in [(1, [0, 100]), (2, [7, 5])] {
+        compare_with_engine(&mut VirtualMacTrunk(Trunk::new(vlans)), seed);
     }
 }
