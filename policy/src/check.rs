@@ -10,7 +10,7 @@ use crate::parse::{
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
-use crate::{origin, secrets, toml_repair, warnings};
+use crate::{origin, port_references, secrets, toml_repair, warnings};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -241,6 +241,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         rules,
         key_needing_newest_format: r.key_requiring_newest_format.take(),
         text: text.into(),
+        network_references: port_references::find_network_references(document, &r.line_starts),
         auth_target_address_set_indices,
         shadowed_rules: BTreeMap::new(),
     };

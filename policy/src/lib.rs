@@ -61,6 +61,5 @@ pub use parse::keys::POLICY_KEYS;
 pub use parse::objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, ZONES_MAX};
 pub use parse::rules::RULES_MAX;
 pub use peer_range::wireguard_peer_range;
-pub use port_references::{InterfaceReference, interface_references, wireguard_routed_prefixes};
 pub use report::DIAGNOSTICS_PER_SEVERITY_MAX;
 pub use revocation::{certificate_id, crl_warning};

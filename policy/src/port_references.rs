@@ -8,25 +8,20 @@ use crate::fields::array_elements_or_single_value;
 use crate::location::LineStarts;
 use ipnet::IpNet;
 use std::net::IpAddr;
+use tidegate_rules::{InterfaceReference, NetworkReferences};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// A reference to an interface in a redundancy group.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct InterfaceReference {
-    /// The interface name.
-    pub interface_name: String,
-    /// The virtual address on the interface, or `None` if the reference comes from a monitor or an uplink.
-    pub virtual_address: Option<IpAddr>,
-    /// The 1-based line and column. The column counts characters.
-    pub line_and_column: (u32, u32),
+/// The result may be incomplete if the document has errors.
+pub(super) fn find_network_references(document: &DeTable<'_>, lines: &LineStarts<'_>) -> NetworkReferences {
+    NetworkReferences {
+        interfaces: interface_references(document, lines),
+        wireguard_prefixes: wireguard_routed_prefixes(document, lines),
+    }
 }
 
-/// Returns all interface references of the policy's redundancy groups, in source order. The result may be
-/// incomplete if the text has errors.
-pub fn interface_references(text: &str) -> Vec<InterfaceReference> {
-    let Ok(document) = DeTable::parse(text) else { return Vec::new() };
-    let groups = document.get_ref().get("group").and_then(|groups| groups.get_ref().as_array());
+fn interface_references(document: &DeTable<'_>, lines: &LineStarts<'_>) -> Vec<InterfaceReference> {
+    let groups = document.get("group").and_then(|groups| groups.get_ref().as_array());
     let tables = || groups.into_iter().flat_map(|all| all.iter()).filter_map(|it| it.get_ref().as_table());
     let addresses = tables().filter_map(|table| table.get("addresses")?.get_ref().as_table()).flatten();
     let with_address = addresses.flat_map(|(port, value)| {
@@ -35,12 +30,11 @@ pub fn interface_references(text: &str) -> Vec<InterfaceReference> {
     });
     let monitors = tables().filter_map(|table| table.get("monitors")?.get_ref().as_array());
     let ports = monitors.flat_map(|all| all.iter()).filter_map(|it| it.get_ref().as_table()?.get("port"));
-    let uplinks = document.get_ref().get("uplink").into_iter().flat_map(array_elements_or_single_value);
+    let uplinks = document.get("uplink").into_iter().flat_map(array_elements_or_single_value);
     let ports = ports.chain(uplinks.filter_map(|it| it.get_ref().as_table()?.get("interface")));
     let monitored = ports.flat_map(strings_with_offsets).map(|(at, name)| (at, name, None));
     let mut found: Vec<_> = with_address.chain(monitored).collect();
     found.sort_by_key(|(at, ..)| *at);
-    let lines = LineStarts::new(text);
     let to_reference = |(at, port, virtual_address): (usize, &str, _)| InterfaceReference {
         interface_name: port.to_owned(),
         virtual_address,
@@ -49,15 +43,11 @@ pub fn interface_references(text: &str) -> Vec<InterfaceReference> {
     found.into_iter().map(to_reference).collect()
 }
 
-/// Returns every prefix that `[wireguard]` routes into tunnels, with its line and column. These prefixes must
-/// not overlap a directly connected subnet.
-pub fn wireguard_routed_prefixes(text: &str) -> Vec<(IpNet, (u32, u32))> {
-    let document = text.contains("wireguard").then(|| DeTable::parse(text).ok()).flatten();
-    let section = document.as_ref().and_then(|it| it.get_ref().get("wireguard")?.get_ref().as_table());
+fn wireguard_routed_prefixes(document: &DeTable<'_>, lines: &LineStarts<'_>) -> Vec<(IpNet, (u32, u32))> {
+    let section = document.get("wireguard").and_then(|it| it.get_ref().as_table());
     let Some(section) = section else { return Vec::new() };
     let peers = section.get("peer").into_iter().flat_map(array_elements_or_single_value);
     let allowed = peers.filter_map(|peer| peer.get_ref().as_table()?.get("allowed"));
-    let lines = LineStarts::new(text);
     let parse_prefix = |(at, text): (usize, &str)| {
         Some((
             text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from)).ok()?,
@@ -91,7 +81,7 @@ mod tests {
         let text = "[[group]]\nid = 1\naddresses = { outside = [\"10.0.1.1\", \"fe80::1\"], inside = \"10.0.2.1\" }\n\
                     monitors = [{ route = \"0.0.0.0/0\" }, { port = \"uplink\" }]\n[[group]]\nid = 2\n\
                     [group.addresses]\ndmz = \"10.0.3.1\"\n";
-        let found = interface_references(text);
+        let found = interface_references(DeTable::parse(text).unwrap().get_ref(), &LineStarts::new(text));
         let describe = |it: &InterfaceReference| {
             let address = it.virtual_address.map_or("-".to_owned(), |address| address.to_string());
             format!("{}:{} {} {address}", it.line_and_column.0, it.line_and_column.1, it.interface_name)
@@ -106,6 +96,5 @@ mod tests {
                 "8:7 dmz 10.0.3.1"
             ]
         );
-        assert!(interface_references("no toml").is_empty());
     }
 }

@@ -69,9 +69,9 @@ pub use limits::{LimitId, LimitIndex, NAMED_LIMITS_MAX, NamedLimit, RuleLimit, S
 pub use lists::{AddressListSnapshot, AddressRanges, TEMPORARY_LIST_PREFIX};
 pub use matcher::{FlowPrefixPositions, FlowToMatch, Matcher};
 pub use model::{
-    Action, CLUSTER_POLICY_BYTES_MAX, KeyRequiringClusterFormat, LogSettings, MssSettings,
-    POLICY_TOO_LONG_HELP, PolicyFile, Rule, SessionTtl, SessionTtlPortEntry, TcpSettings, TimeWaitSetting,
-    Timeouts,
+    Action, CLUSTER_POLICY_BYTES_MAX, InterfaceReference, KeyRequiringClusterFormat, LogSettings,
+    MssSettings, NetworkReferences, POLICY_TOO_LONG_HELP, PolicyFile, Rule, SessionTtl, SessionTtlPortEntry,
+    TcpSettings, TimeWaitSetting, Timeouts,
 };
 pub use nat::{NatRules, PoolAddresses, TranslatedDestination};
 pub use objects::{

@@ -10,6 +10,7 @@ use crate::replication::{ReplicationSettings, SetupAck};
 use crate::timeouts::TIMEOUT_S_MAX;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// Maximum size in bytes of a policy that a cluster accepts.
@@ -242,6 +243,7 @@ pub struct PolicyFile {
     pub key_needing_newest_format: Option<KeyRequiringClusterFormat>,
     /// The source text.
     pub text: Arc<str>,
+    pub network_references: NetworkReferences,
     /// Indices of the address sets used in the `targets` of auth groups.
     pub auth_target_address_set_indices: BTreeSet<u32>,
     /// Indices of the rules that can never match, which the matcher omits. The value is the earlier rule that
@@ -340,6 +342,25 @@ impl PolicyFile {
             }
         }
     }
+}
+
+/// The parts of a policy that only the nodes can validate, in source order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct NetworkReferences {
+    pub interfaces: Vec<InterfaceReference>,
+    /// Every prefix that `[wireguard]` routes into tunnels, with its line and column. These prefixes must not
+    /// overlap a directly connected subnet.
+    pub wireguard_prefixes: Vec<(IpNet, (u32, u32))>,
+}
+
+/// A reference to an interface in a redundancy group or an uplink.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct InterfaceReference {
+    pub interface_name: String,
+    /// The virtual address on the interface, or `None` if the reference comes from a monitor or an uplink.
+    pub virtual_address: Option<IpAddr>,
+    /// The 1-based line and column. The column counts characters.
+    pub line_and_column: (u32, u32),
 }
 
 /// A policy key that requires a minimum cluster format. A member that does not know the key would reject the

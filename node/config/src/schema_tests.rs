@@ -76,6 +76,7 @@ const FILE_KINDS: [FileKind; 2] = [
             let policy = report.parsed_policy.ok_or_else(|| format!("{:?}", report.errors))?;
             Ok(Box::new(tidegate_rules::PolicyFile {
                 text: "".into(),
+                network_references: Default::default(),
                 key_needing_newest_format: None,
                 ..policy
             }))

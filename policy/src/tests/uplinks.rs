@@ -16,7 +16,7 @@ fn each_family_gets_its_targets_at_format_8() {
     let uplinks: Vec<_> = file.uplinks.iter().map(|it| format!("{} {:?}", it.gateway, it.targets)).collect();
     assert_eq!(uplinks, ["192.0.2.254 [198.51.100.1]", "fe80::1 [2001:db8::1]"]);
     assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 8);
-    assert_eq!(crate::interface_references(UPLINK)[0].interface_name, "wan1");
+    assert_eq!(file.network_references.interfaces[0].interface_name, "wan1");
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use super::gateway::{self, errors};
 use super::*;
+use crate::check_committed_policy;
 use crate::secrets::{encrypt_secrets, redact, redact_lines, restore_secrets, unseal};
-use crate::{check_committed_policy, wireguard_routed_prefixes};
 use tidegate_rules::{PresharedKey, PublicKey, SecretKey, WireGuardEndpoint};
 
 const BASE_TABLES: &str = "[[zone]]\nname = \"tunnel\"\n[[zone]]\nname = \"branch\"\n[[group]]\nid = 1\n\
@@ -57,7 +57,9 @@ fn peers_inherit_defaults_unless_overridden() {
     assert_eq!(site.endpoint, Some(WireGuardEndpoint::Name("b.example".into(), 51_820)));
     assert_eq!(site.preshared_key, PresharedKey::Known(SecretKey(*b"secret-secret-secret-secret-secr")));
     assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 6);
-    let prefix_lines: Vec<_> = wireguard_routed_prefixes(&text)
+    let prefix_lines: Vec<_> = file
+        .network_references
+        .wireguard_prefixes
         .iter()
         .map(|(prefix, (line, _))| format!("{line} {prefix}"))
         .collect();

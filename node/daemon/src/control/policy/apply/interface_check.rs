@@ -13,12 +13,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_api::PortList;
 use tidegate_api::request::{self, NoParams};
+use tidegate_policy::DIAGNOSTICS_PER_SEVERITY_MAX;
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::suggest::closest_name;
-use tidegate_policy::{
-    DIAGNOSTICS_PER_SEVERITY_MAX, InterfaceReference, interface_references, wireguard_routed_prefixes,
-};
-use tidegate_rules::PolicyFile;
+use tidegate_rules::{InterfaceReference, NetworkReferences, PolicyFile};
 
 /// A forwarding node and its interfaces.
 pub(super) struct NodePorts {
@@ -48,15 +46,15 @@ impl NodePorts {
 pub(super) async fn check_node_interfaces(
     node: &Arc<Node>,
     file: &str,
-    text: &str,
+    policy: &PolicyFile,
     is_forced: bool,
 ) -> Result<Vec<Diagnostic>, ApiError> {
-    let uses = interface_references(text);
+    let NetworkReferences { interfaces: uses, wireguard_prefixes } = &policy.network_references;
     if uses.is_empty() {
         return Ok(Vec::new());
     }
     let nodes = fetch_node_ports(node).await;
-    let overlaps = find_wireguard_overlaps(file, &wireguard_routed_prefixes(text), &nodes);
+    let overlaps = find_wireguard_overlaps(file, wireguard_prefixes, &nodes);
     if !overlaps.is_empty() {
         return Err(ApiError::usage(format!(
             "{file}: a WireGuard prefix overlaps a directly connected subnet and would make that subnet \
@@ -65,9 +63,10 @@ pub(super) async fn check_node_interfaces(
         .with_diagnostics(overlaps));
     }
     let active_policy = node.core.policy.active_policy();
-    let active_uses = active_policy.map_or(Vec::new(), |it| interface_references(it.policy.source_text()));
+    let active_uses =
+        active_policy.as_ref().map_or(&[][..], |it| &it.policy_file.network_references.interfaces);
     let may_be_missing = |port: &str| is_forced || active_uses.iter().any(|it| it.interface_name == port);
-    let diagnostics = check_port_references(file, &uses, &nodes, may_be_missing);
+    let diagnostics = check_port_references(file, uses, &nodes, may_be_missing);
     match diagnostics.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(diagnostics),
         true => Err(ApiError::refused(format!(
@@ -86,7 +85,7 @@ pub(super) fn check_balanced_uplinks(node: &Node, file: &str, policy: &PolicyFil
         routes.ports().filter(|port| policy.groups.iter().any(|it| it.balanced_ports.contains(&port.name)));
     let warnings = balanced.filter(|port| routes.has_uplink_on(port.id)).filter_map(|port| {
         let reference =
-            interface_references(&policy.text).into_iter().find(|it| *it.interface_name == *port.name)?;
+            policy.network_references.interfaces.iter().find(|it| *it.interface_name == *port.name)?;
         let message: String = format!(
             "`balance` gains little on the uplink `{}`, because a router counts as one host",
             port.name
@@ -269,8 +268,8 @@ mod tests {
     }
 
     fn rendered_diagnostics(text: &str, nodes: &[NodePorts]) -> Vec<String> {
-        let diagnostics =
-            check_port_references("p", &interface_references(text), nodes, |port| port == "soon");
+        let references = tidegate_policy::check(text, "p").parsed_policy.unwrap().network_references;
+        let diagnostics = check_port_references("p", &references.interfaces, nodes, |port| port == "soon");
         diagnostics.iter().map(|it| it.render(None).trim_end().replace("\n  help:", ";")).collect()
     }
 

@@ -150,7 +150,7 @@ async fn check_against_nodes(
 ) -> Result<Vec<Diagnostic>, ApiError> {
     let ((), interface_warnings, mac_warnings, key_warnings) = tokio::try_join!(
         check_management_lockout(node, new_policy, is_forced),
-        check_node_interfaces(node, file, text, is_forced),
+        check_node_interfaces(node, file, new_policy, is_forced),
         virtual_mac_check::check_virtual_macs(node, file, new_policy),
         check_wireguard_key(node, file, text, new_policy, is_forced)
     )?;

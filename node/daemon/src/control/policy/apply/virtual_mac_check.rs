@@ -6,7 +6,6 @@ use crate::node::Node;
 use std::sync::Arc;
 use tidegate_dataplane::addr::Mac;
 use tidegate_policy::diagnostic::Diagnostic;
-use tidegate_policy::interface_references;
 use tidegate_rules::{PolicyFile, RedundancyGroup};
 
 /// Returns the warnings about new, changed and removed addresses.
@@ -31,9 +30,8 @@ pub(super) async fn check_virtual_macs(
     }
     let active = node.core.policy.active_policy();
     let changes = describe_changes(active.as_ref().map_or(&[], |it| it.policy.groups()), &policy.groups);
-    let references = if changes.is_empty() { Vec::new() } else { interface_references(&policy.text) };
     let to_warning = |(port, message, help): Change<'_>| {
-        let reference = references.iter().find(|it| it.interface_name == port)?;
+        let reference = policy.network_references.interfaces.iter().find(|it| it.interface_name == port)?;
         Some(warning_at(file, reference.line_and_column, message).with_suggestion(help.to_owned()))
     };
     Ok(changes.into_iter().filter_map(to_warning).collect())
