@@ -3,8 +3,8 @@
 //!
 //! Each implementation has a pair that replicates and a pair that does not (Tidegate: two standalone nodes;
 //! baseline: no conntrackd). All four pairs receive the same load. The cost per session is the additional CPU
-//! time of a node's threads divided by the number of sessions. It includes the heartbeats and the Raft traffic
-//! during the load, because a Tidegate node cannot replicate without being a cluster member.
+//! time of a node's threads divided by the number of sessions. What each pair uses without traffic in the same
+//! round is subtracted first, because it does not grow with the load. [`idle_cpu`] reports that fixed cost.
 //!
 //! A node on a saturated CPU postpones work until after the measurement, so the benchmark reports that
 //! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
@@ -18,7 +18,7 @@ use super::super::{BenchResult, BenchScale};
 use super::cpu_slices::{PairUsage, SessionLoad, measure_round};
 use super::cpu_stats::{ReplicationCost, node_time_ns, spread_percent};
 use super::pair::{BenchPair, Implementation, MAX_UNRELATED_SESSIONS, PairSpec};
-use super::{BASELINE_NAME, check_sampled_replies, implementation_name, wait_session_count};
+use super::{BASELINE_NAME, check_sampled_replies, idle_cpu, implementation_name, wait_session_count};
 use crate::LabError;
 use crate::sys::StopFlag;
 
@@ -57,11 +57,13 @@ const METHOD: BenchMethod<'_> = BenchMethod {
     sink: "XDP program at the server's veth; sessions counted at the other node, replies of 1,000 random ones \
            sent through it",
     cpu_placement: "CPU 0: sending node, generator and sink; CPU 1: receiving node; the run time of the daemon, \
-                    ksoftirqd and the generator with replication, less the same without",
+                    ksoftirqd and the generator with replication, less the same without, both less their idle time",
 };
 
 /// Measures both implementations, each with and without replication.
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
+    progress(&format!("{NAME}: measuring idle pairs"));
+    let idle_row: BenchRow = idle_cpu::measure(NAME, scale, stop)?;
     progress(&format!("{NAME}: starting the pairs"));
     let loads: &[SessionLoad] = if scale.is_full_run { &FULL_LOADS } else { &QUICK_LOADS };
     let capacity: u32 = if scale.is_full_run { FULL_CAPACITY } else { QUICK_CAPACITY };
@@ -87,6 +89,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
             Err(error) => return Err(error),
         }
     }
+    rows.push(idle_row);
     Ok(rows)
 }
 

@@ -22,6 +22,8 @@ const NODE_CPUS: [usize; 2] = [GENERATOR_CPU, 1];
 const SLICE_SETTLE_TIME: Duration = Duration::from_millis(50);
 /// The same time for active sessions, whose updates are sent half a second after a packet.
 const UPDATE_SETTLE_TIME: Duration = Duration::from_secs(1);
+/// The time before the first slice in which the daemons' idle CPU time is measured.
+const IDLE_TIME: Duration = Duration::from_secs(2);
 
 /// The load that each pair receives in one round.
 #[derive(Debug, Clone, Copy)]
@@ -64,10 +66,8 @@ pub(super) struct Slice {
 #[derive(Debug, Default)]
 pub(super) struct PairUsage {
     pub(super) slices: Vec<Slice>,
-    /// The CPU time of each node's daemon between the pair's slices, in nanoseconds.
-    pub(super) pause_cpu_ns: [u64; 2],
-    /// The total time between the pair's slices.
-    pub(super) pause_duration: Duration,
+    /// The share of a CPU that each node's daemon uses without traffic.
+    pub(super) idle_cpu_shares: [f64; 2],
 }
 
 /// Offers `load` to all pairs, whose tables must be empty, and returns the measurements in the same order.
@@ -86,6 +86,11 @@ pub(super) fn measure_round(
         for pair in pairs {
             meters.push(PairMeter::start(scope, pair, load, stop)?);
         }
+        // Let the deletions of the previous round's sessions pass first.
+        stop.sleep(UPDATE_SETTLE_TIME)?;
+        meters.iter_mut().try_for_each(|meter| meter.take_interval().map(drop))?;
+        stop.sleep(IDLE_TIME)?;
+        meters.iter_mut().try_for_each(PairMeter::record_idle_time)?;
         for slice in 0..load.slice_count {
             if load.has_active_sessions() {
                 run_slice(&mut meters, UPDATE_SETTLE_TIME, stop)?;
@@ -143,17 +148,18 @@ impl<'scope> PairMeter<'scope> {
         })
     }
 
-    /// Records the pause since the previous slice, and starts the generator.
+    fn record_idle_time(&mut self) -> Result<(), LabError> {
+        let (nodes, duration) = self.take_interval()?;
+        self.usage.idle_cpu_shares = nodes.map(|mut times| {
+            // All pairs share the softirq threads.
+            times.retain(|name, _| !name.starts_with(KSOFTIRQD_PREFIX));
+            times.values().sum::<u64>() as f64 / duration.as_nanos() as f64
+        });
+        Ok(())
+    }
+
     fn begin_slice(&mut self) -> Result<(), LabError> {
-        let (nodes, duration): ([ThreadTimes; 2], Duration) = self.take_interval()?;
-        if !self.usage.slices.is_empty() {
-            self.usage.pause_duration += duration;
-            for (total_ns, mut times) in self.usage.pause_cpu_ns.iter_mut().zip(nodes) {
-                // During a pause, the softirq threads work for other pairs.
-                times.retain(|name, _| !name.starts_with(KSOFTIRQD_PREFIX));
-                *total_ns += times.values().sum::<u64>();
-            }
-        }
+        self.take_interval()?;
         self.generator.request_slice();
         Ok(())
     }

@@ -11,14 +11,12 @@ const MIN_DESCRIBED_COST_US: f64 = 0.005;
 /// The CPU time that replication adds on one node in one round, in microseconds per packet.
 #[derive(Debug)]
 pub(super) struct ReplicationCost {
-    /// The result: the trimmed mean of the differences between corresponding slices.
+    /// The result: the trimmed mean of the differences between corresponding slices, without idle time.
     pub(super) cost_us: f64,
     /// The mean over all slices, by thread name.
     by_thread_us: BTreeMap<String, f64>,
     /// The node's whole cost without replication, which has been subtracted.
     standalone_us: f64,
-    /// The daemon's additional milliseconds of CPU time per second between slices, if there were any pauses.
-    pause_ms_per_s: Option<f64>,
 }
 
 impl ReplicationCost {
@@ -38,18 +36,19 @@ impl ReplicationCost {
                 *by_thread_us.entry(name.clone()).or_default() +=
                     sign * *time_ns as f64 * us_per_ns / slice_count;
             }
+            let idle_ns: f64 = usage.slices.iter().map(|slice| idle_time_ns(usage, slice, node)).sum();
+            *by_thread_us.entry("idle".to_owned()).or_default() -= sign * idle_ns * us_per_ns / slice_count;
         }
+        let load_time_ns =
+            |usage: &PairUsage, slice: &Slice| node_time_ns(slice, node) - idle_time_ns(usage, slice, node);
         let differences_ns: Vec<f64> = (replicating.slices.iter().zip(&standalone.slices))
-            .map(|(with, without)| node_time_ns(with, node) - node_time_ns(without, node))
+            .map(|(with, without)| load_time_ns(replicating, with) - load_time_ns(standalone, without))
             .collect();
         let standalone_ns: f64 = standalone.slices.iter().map(|slice| node_time_ns(slice, node)).sum();
         ReplicationCost {
             cost_us: trimmed_mean(differences_ns) * us_per_ns,
             by_thread_us,
             standalone_us: standalone_ns * us_per_ns / slice_count,
-            pause_ms_per_s: pause_ms_per_s(replicating, node)
-                .zip(pause_ms_per_s(standalone, node))
-                .map(|(with, without)| with - without),
         }
     }
 
@@ -60,10 +59,8 @@ impl ReplicationCost {
         threads.sort_by(|first, second| second.1.total_cmp(first.1));
         let shares: Vec<String> =
             threads.iter().map(|(name, cost_us)| format!("{name} {cost_us:.2}")).collect();
-        let pause: String =
-            self.pause_ms_per_s.map(|ms| format!("; {ms:.1} ms/s between slices")).unwrap_or_default();
         format!(
-            "{:.2} us on top of {:.2} (mean {:.2}: {}){pause}",
+            "{:.2} us on top of {:.2} (mean {:.2}: {})",
             self.cost_us,
             self.standalone_us,
             self.by_thread_us.values().sum::<f64>(),
@@ -77,9 +74,9 @@ pub(super) fn node_time_ns(slice: &Slice, node: usize) -> f64 {
     slice.nodes[node].values().sum::<u64>() as f64
 }
 
-fn pause_ms_per_s(usage: &PairUsage, node: usize) -> Option<f64> {
-    (!usage.pause_duration.is_zero())
-        .then(|| usage.pause_cpu_ns[node] as f64 / 1e6 / usage.pause_duration.as_secs_f64())
+/// Returns the CPU time that the node with index `node` would have used during the slice without any traffic.
+fn idle_time_ns(usage: &PairUsage, slice: &Slice, node: usize) -> f64 {
+    usage.idle_cpu_shares[node] * slice.duration.as_nanos() as f64
 }
 
 /// Returns the mean of the values without the lowest and the highest quarter.
@@ -111,7 +108,7 @@ mod tests {
                 BTreeMap::new(),
             ],
             send_duration: Duration::ZERO,
-            duration: Duration::ZERO,
+            duration: Duration::from_secs(2),
         };
         PairUsage { slices: slices_ms.iter().map(slice).collect(), ..PairUsage::default() }
     }
@@ -125,14 +122,14 @@ mod tests {
         assert_eq!(ReplicationCost::new(&replicating, &standalone, 1, 1000).cost_us, 0.0);
     }
 
+    /// Fails if the cost of cluster membership is charged to the packets.
     #[test]
-    fn description_lists_threads_by_cost() {
-        let pause_duration = Duration::from_secs(2);
-        let replicating = PairUsage { pause_cpu_ns: [9_000_000, 0], pause_duration, ..usage(&[(3, 15)]) };
-        let standalone = PairUsage { pause_cpu_ns: [1_000_000, 0], pause_duration, ..usage(&[(1, 10)]) };
+    fn idle_time_is_subtracted_from_both_pairs() {
+        let replicating = PairUsage { idle_cpu_shares: [0.001, 0.0], ..usage(&[(3, 15)]) };
+        let standalone = PairUsage { idle_cpu_shares: [0.000_25, 0.0], ..usage(&[(1, 10)]) };
         assert_eq!(
             ReplicationCost::new(&replicating, &standalone, 0, 1000).describe(),
-            "7.00 us on top of 11.00 (mean 7.00: generator 5.00, daemon 2.00); 4.0 ms/s between slices"
+            "5.50 us on top of 11.00 (mean 5.50: generator 5.00, daemon 2.00, idle -1.50)"
         );
     }
 

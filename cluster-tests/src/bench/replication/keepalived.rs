@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::conntrackd;
 use crate::LabError;
 use crate::lab::{Lab, LabPlan, NodePlan};
-use crate::sys::{Netns, ProcessId, run_in, write_file};
+use crate::sys::{Netns, ProcessId, read_file, run_in, write_file};
 
 /// The timeout for a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,6 +76,15 @@ impl Keepalived {
     /// interfaces.
     pub(super) fn stop_node(&mut self, number: u32) {
         self.nodes.iter_mut().filter(|node| node.number == number).for_each(KeepalivedNode::stop);
+    }
+
+    /// Returns the IDs of the processes that speak VRRP. Their parents only wait for them.
+    pub(super) fn pids(&self) -> Result<Vec<i32>, LabError> {
+        let read_pid = |node: &KeepalivedNode| {
+            let text = read_file(&node.dir.join("vrrp.pid"))?;
+            text.trim().parse().map_err(|_| LabError::CheckFailed(format!("vrrp.pid contains {text:?}")))
+        };
+        self.nodes.iter().map(read_pid).collect()
     }
 
     /// Returns the node that has the client's gateway address, or `None` unless exactly one node has it.

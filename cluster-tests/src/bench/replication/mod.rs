@@ -14,6 +14,8 @@ mod cpu_stats;
 pub mod failover;
 pub mod first_sync;
 pub mod forwarding;
+mod ha_pair;
+mod idle_cpu;
 mod keepalived;
 mod pair;
 mod probe;
