@@ -20,22 +20,22 @@ static __always_inline __u64 frame_tag_len(struct ethhdr *eth)
 }
 
 static __always_inline int is_for_interface(struct ethhdr *eth, const __u8 *own_mac, __u32 vlan,
-					    const struct port_config *config)
+					    const struct port_config *config, __u64 now_ns)
 {
 	if (!mac_differs(eth->h_dest, own_mac))
 		return 1;
 	if (!config->has_virtual_macs)
 		return 0;
 	if (!(mac_differs(eth->h_dest, config->first_virtual_mac.mac) | (vlan ^ config->first_virtual_mac.vlan)))
-		return config->first_virtual_mac.expires_ns > bpf_ktime_get_coarse_ns();
-	return !!find_virtual_mac(eth->h_dest, vlan);
+		return config->first_virtual_mac.expires_ns > now_ns;
+	return !!find_virtual_mac(eth->h_dest, vlan, now_ns);
 }
 
 // Returns the port id + 1 of the interface that the frame is addressed to, or 0 if the frame must take the slow
 // path. `stripped` is the tag in the frame's metadata. The caller must check that the frame is long enough for
 // a tag, and must reject a second tag in the frame.
 static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_tag stripped,
-					       const struct port_config *config)
+					       const struct port_config *config, __u64 now_ns)
 {
 	struct vlan_tag tag = stripped;
 	const union port_link *link;
@@ -46,7 +46,7 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 			return 0;
 		tag = *tag_position(eth);
 	} else if (!stripped.protocol) {
-		return is_for_interface(eth, config->mac, 0, config) ? config->fastpath_port : 0;
+		return is_for_interface(eth, config->mac, 0, config, now_ns) ? config->fastpath_port : 0;
 	}
 	vlan = bpf_ntohs(tag.tci) & VLAN_ID_MASK;
 	entry = bpf_map_lookup_elem(&vlan_ports, &vlan);
@@ -56,5 +56,5 @@ static __always_inline __u32 find_ingress_port(struct ethhdr *eth, struct vlan_t
 	link = bpf_map_lookup_elem(&express_macs, &port);
 	if (!link || link_vlan(link) != (tag.tci & bpf_htons(VLAN_ID_MASK)))
 		return 0;
-	return is_for_interface(eth, link->mac, vlan, config) ? port : 0;
+	return is_for_interface(eth, link->mac, vlan, config, now_ns) ? port : 0;
 }

@@ -28,7 +28,7 @@ static __always_inline __u32 mac_differs(const __u8 *a, const __u8 *b)
 }
 
 // Returns the lease if this node accepts frames for `mac` in the VLAN, and otherwise 0.
-static __always_inline const struct virtual_mac_lease *find_virtual_mac(const __u8 *mac, __u32 vlan)
+static __always_inline const struct virtual_mac_lease *find_virtual_mac(const __u8 *mac, __u32 vlan, __u64 now_ns)
 {
 	struct virtual_mac_key key = { .vlan = vlan };
 	const struct virtual_mac_lease *lease;
@@ -36,11 +36,16 @@ static __always_inline const struct virtual_mac_lease *find_virtual_mac(const __
 	*(__u32 *)key.mac = *(__u32 *)mac;
 	*(__u16 *)(key.mac + 4) = *(__u16 *)(mac + 4);
 	lease = bpf_map_lookup_elem(&virtual_macs, &key);
+	return lease && lease->expires_ns > now_ns ? lease : 0;
+}
+
+static __always_inline __u64 read_clock_ns(void)
+{
 #ifdef FASTPATH
-	return lease && lease->expires_ns > bpf_ktime_get_coarse_ns() ? lease : 0;
+	return bpf_ktime_get_coarse_ns();
 #else
 	// The basic builds also load on kernels without the coarse clock.
-	return lease && lease->expires_ns > bpf_ktime_get_ns() ? lease : 0;
+	return bpf_ktime_get_ns();
 #endif
 }
 
@@ -60,7 +65,7 @@ static __always_inline void accept_virtual_mac(hook_context *ctx, const struct p
 	tag = stripped_vlan_tag(ctx);
 	if (!tag.protocol && header.tag.protocol == bpf_htons(ETH_P_8021Q))
 		tag = header.tag;
-	lease = find_virtual_mac(header.destination, bpf_ntohs(tag.tci) & VLAN_ID_MASK);
+	lease = find_virtual_mac(header.destination, bpf_ntohs(tag.tci) & VLAN_ID_MASK, read_clock_ns());
 	if (lease) {
 		__builtin_memcpy(header.destination, lease->own_mac, ETH_ALEN);
 		address_to_host(ctx, header.destination);
