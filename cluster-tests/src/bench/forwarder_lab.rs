@@ -1,5 +1,6 @@
 //! A lab with one kind of forwarder on its node, and uniform access to that forwarder's session table.
 
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use super::frames::{XdpPassProgram, interface_mac};
@@ -245,6 +246,9 @@ fn start_lab(
         }
         ForwarderKind::Conntrack => Forwarder::Kernel,
     };
+    // Two labs of one kind can run side by side.
+    static NEXT_NUMBER: AtomicU8 = AtomicU8::new(0);
+    let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
     let short_name = kind.name().split('_').next().unwrap_or_default();
     let spec = LabSpec {
         forwarder,
@@ -258,7 +262,7 @@ fn start_lab(
         } else {
             String::new()
         },
-        ..LabSpec::new(format!("b{}-{short_name}", std::process::id()))
+        ..LabSpec::new(format!("b{}-{short_name}{number}", std::process::id()))
     };
     Lab::up(spec, stop, |_| ())
 }

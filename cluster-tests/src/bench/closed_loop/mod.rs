@@ -18,21 +18,23 @@ use crate::sys::StopFlag;
 use ForwarderKind::{BareRedirect, Conntrack, TcMode, Tidegate};
 
 pub const NAME: &str = "closed_loop";
-const KINDS: [ForwarderKind; 4] = [Tidegate, Conntrack, TcMode, BareRedirect];
+const FORWARDER_COUNT: usize = 4;
+/// The target for the ratio of a node with a virtual MAC address to one without.
+const VIRTUAL_MAC_TARGET: f64 = 0.9;
 const SMALL: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_virtual_mac: false };
 /// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
 const CASES: [(&str, RingLoad, Option<f64>); 5] = [
     ("1k", SMALL, Some(4.5)),
+    ("1k, virtual MAC", RingLoad { has_virtual_mac: true, ..SMALL }, None),
     ("1M scattered", RingLoad { flows: 1_000_000, ..SMALL }, Some(3.0)),
     ("1k, NAT", RingLoad { has_nat: true, ..SMALL }, None),
-    ("1k, virtual MAC", RingLoad { has_virtual_mac: true, ..SMALL }, None),
     ("1k, 1514 bytes", RingLoad { frame_len: 1_514, ..SMALL }, Some(3.0)),
 ];
 const PLACEMENTS: [(usize, &str); 2] =
     [(FORWARDER_CPU, "CPU 1: forwarder and hosts"), (GENERATOR_CPU, "CPU 0: hosts; CPU 1: forwarder")];
 
 /// Thousands of packets per CPU second, by placement, round and forwarder.
-type Rates = [Vec<[f64; KINDS.len()]>; PLACEMENTS.len()];
+type Rates = [Vec<[f64; FORWARDER_COUNT]>; PLACEMENTS.len()];
 
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let mut rows = Vec::new();
@@ -41,28 +43,46 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
             continue;
         }
         progress(&format!("{NAME} {case}: setting up the flows"));
-        let rates = measure(load, scale, stop, &mut |text| progress(&format!("{NAME} {case}: {text}")))?;
-        rows.push(lower_row(case, &rates, [0, 1], target.and_then(|ratio| scale.threshold(ratio))));
-        rows.push(lower_row(case, &rates, [0, 3], None));
-        rows.push(lower_row(&format!("{case}, TC mode"), &rates, [2, 1], None));
+        let (reference, reference_target) = match load.has_virtual_mac {
+            true => ((Tidegate, SMALL), scale.threshold(VIRTUAL_MAC_TARGET)),
+            false => ((BareRedirect, load), None),
+        };
+        let forwarders = [(Tidegate, load), (Conntrack, load), (TcMode, load), reference];
+        let rates =
+            measure(forwarders, scale, stop, &mut |text| progress(&format!("{NAME} {case}: {text}")))?;
+        rows.push(lower_row(
+            case,
+            &rates,
+            [0, 1],
+            Conntrack.name(),
+            target.and_then(|ratio| scale.threshold(ratio)),
+        ));
+        rows.push(lower_row(case, &rates, [0, 3], reference.0.name(), reference_target));
+        rows.push(lower_row(&format!("{case}, TC mode"), &rates, [2, 1], Conntrack.name(), None));
     }
     Ok(rows)
 }
 
 fn measure(
-    load: RingLoad,
+    forwarders: [(ForwarderKind, RingLoad); FORWARDER_COUNT],
     scale: &BenchScale,
     stop: &StopFlag,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Rates, LabError> {
-    let mut rings = KINDS.iter().map(|kind| Ring::start(*kind, load, stop)).collect::<Result<Vec<_>, _>>()?;
+    let mut rings = forwarders
+        .iter()
+        .map(|(kind, load)| Ring::start(*kind, *load, stop))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut rates = Rates::default();
     for round in 0..scale.rounds {
         for ((cpu, _), rounds) in PLACEMENTS.iter().zip(&mut rates) {
             let results =
                 measure_rotating(round, |index| Ok(rings[index].measure(*cpu, scale.window, stop)? / 1e3))?;
-            let named: Vec<_> =
-                KINDS.iter().zip(results).map(|(kind, rate)| format!("{} {rate:.0}", kind.name())).collect();
+            let named: Vec<_> = forwarders
+                .iter()
+                .zip(results)
+                .map(|((kind, _), rate)| format!("{} {rate:.0}", kind.name()))
+                .collect();
             progress(&format!(
                 "round {}, hosts on CPU {cpu}: {} k per CPU second",
                 round + 1,
@@ -74,8 +94,14 @@ fn measure(
     Ok(rates)
 }
 
-/// Compares two of [`KINDS`] in the placement that is worse for the first.
-fn lower_row(case: &str, rates: &Rates, [ours, theirs]: [usize; 2], target: Option<f64>) -> BenchRow {
+/// Compares two of the forwarders in the placement that is worse for the first.
+fn lower_row(
+    case: &str,
+    rates: &Rates,
+    [ours, theirs]: [usize; 2],
+    baseline: &str,
+    target: Option<f64>,
+) -> BenchRow {
     let [shared, separate] = std::array::from_fn(|placement| {
         let method = BenchMethod {
             name: NAME,
@@ -84,7 +110,7 @@ fn lower_row(case: &str, rates: &Rates, [ours, theirs]: [usize; 2], target: Opti
             cpu_placement: PLACEMENTS[placement].1,
         };
         let runs = rates[placement].iter().map(|round| BenchRun::new(round[ours], round[theirs])).collect();
-        method.build_row(case, KINDS[theirs].name(), "k packets/CPU s", BetterWhen::Higher, target, runs)
+        method.build_row(case, baseline, "k packets/CPU s", BetterWhen::Higher, target, runs)
     });
     if shared.ratio <= separate.ratio { shared } else { separate }
 }
@@ -96,6 +122,6 @@ mod tests {
     #[test]
     fn each_row_has_its_own_worse_placement() {
         let rates = [vec![[8.0, 2.0, 4.0, 9.0]], vec![[5.0, 1.0, 1.5, 9.0]]];
-        assert_eq!([[0, 1], [2, 1]].map(|pair| lower_row("1k", &rates, pair, None).ratio), [4.0, 1.5]);
+        assert_eq!([[0, 1], [2, 1]].map(|pair| lower_row("1k", &rates, pair, "", None).ratio), [4.0, 1.5]);
     }
 }
