@@ -110,10 +110,10 @@ pub(crate) fn template_session(member: LabMember<'_>) -> Value {
 #[lab_test]
 fn j13_both_leaves_get_every_packet_once() {
     let lab = two_leaf_lab("mcast", None);
-    for (port, expected_flag) in [("outside", "allmulti 1"), ("inside", "allmulti 0")] {
-        let shown = lab.node().ip(&format!("-d link show {port}")).unwrap();
-        assert!(shown.contains(expected_flag), "only where groups come in all are received: {shown}");
-    }
+    let link = |port: &str| lab.node().ip(&format!("-d link show {port}")).unwrap();
+    // The node sets the flag just after it reports its ports as open.
+    wait_until("the incoming interface receives all groups", || link("outside").contains("allmulti 1"));
+    assert!(link("inside").contains("allmulti 0"), "an outgoing interface receives all groups");
     let each_once: BTreeMap<u32, u32> = (0..DATAGRAM_COUNT).map(|number| (number, 1)).collect();
     for group in [GROUP_V4, GROUP_V6] {
         let sender = MulticastSocket::open(&lab.client(), "eth0", group);
