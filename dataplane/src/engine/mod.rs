@@ -68,9 +68,9 @@ pub use replication::*;
 pub use sessions::{
     EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,
 };
+pub use state::borrowers::{Inspector, ReplicaReader};
 pub use state::counters::{EngineCounters, QueuedPacketCounters};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
-pub use state::owners::{Inspector, ReplicaReader};
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::session_events::{SessionEvent, SessionEventKind};
 pub use state::{AckWatermarks, ShardState};

@@ -238,7 +238,12 @@ impl EngineUnderTest {
     fn reset(&mut self, settings: TcpSettings) {
         // Clear the previous input's session at the time of its last packet and before changing the policy,
         // so that it has not yet expired.
-        self.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), self.last_packet_at);
+        self.engine.shard_state.clear_sessions_without_resets(
+            0,
+            u32::MAX,
+            &SessionFilter::default(),
+            self.last_packet_at,
+        );
         let revision = self.policies.len() as u32 + 1;
         let names = &mut self.names;
         let policy = self.policies.entry(settings).or_insert_with(|| {

@@ -325,7 +325,8 @@ impl SessionWorld {
             for worker in &mut node.workers {
                 let mut cursor = Some(0);
                 while let Some(at) = cursor {
-                    let (next, count) = worker.engine.shard_state.clear_sessions(at, 1_024, &filter, clock);
+                    let (next, count) =
+                        worker.engine.shard_state.clear_sessions_without_resets(at, 1_024, &filter, clock);
                     (cursor, cleared) = (next, cleared + u64::from(count));
                 }
                 worker.take_events(&mut events);

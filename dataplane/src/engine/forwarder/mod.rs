@@ -2,7 +2,8 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | `process` | The batch pipeline and the path for established sessions |
+//! | `process` | The batch pipeline |
+//! | `session_packet` | The steps for a packet that has a session |
 //! | `new_flow` | The decision for a flow's first packet, which changes no state |
 //! | `setup` | Acting on that decision: refusals, limits and session creation |
 //! | `predict` | Reporting that decision to `explain` |
@@ -54,6 +55,7 @@ mod reconnect;
 mod reevaluate;
 mod resets;
 mod send;
+mod session_packet;
 mod setup;
 mod setup_ack;
 mod sweep;

@@ -5,19 +5,12 @@ use super::node_traffic::tunnel_to_node_verdict;
 use super::prefix_nat::reverse_prefix_translation;
 use crate::addr::{SessionKey, Tuple};
 use crate::drops::DropReason;
-use crate::engine::alg::rewrite_ftp_server_address;
-use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::path::route_key;
-use crate::engine::state::router::Arrival;
-use crate::engine::state::track::TrackResult;
-use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict, hot_flag};
+use crate::engine::{BATCH_MAX, Forwarder, Frame, ShardState, Verdict};
 use crate::names::ZoneId;
-use crate::packet::{self, L4, Packet, ParseOptions, tcp_flags};
-use crate::route::{PortId, QUIC_GATEWAY_PORT, RouteKey, WIREGUARD_PORT};
-use crate::session::record::local_flag;
-use crate::session::{Direction, EndReason, tcp};
-use crate::table::{HotLine, SlotId, shard_for_flow_hash};
+use crate::packet::{self, L4, Packet, ParseOptions};
+use crate::route::{PortId, QUIC_GATEWAY_PORT, WIREGUARD_PORT};
+use crate::table::{SlotId, shard_for_flow_hash};
 use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::FlowPrefixPositions;
@@ -264,163 +257,5 @@ impl Forwarder {
             Some(s) => self.process_session_packet(state, frame, ctx, s, now),
             None => self.process_first_packet(state, frame, ctx, None, now),
         }
-    }
-
-    /// Processes a packet of an existing session (J1: both directions use the same session).
-    fn process_session_packet<F: Frame>(
-        &mut self,
-        state: &mut ShardState,
-        frame: &mut F,
-        ctx: &PacketContext,
-        mut slot: SlotId,
-        now: Now,
-    ) -> Verdict {
-        let hot = state.sessions.hot(slot);
-        let direction: Direction =
-            Direction::from_is_reply(hot.is_original_low_to_high() != ctx.is_low_to_high);
-        if hot.ingress_zones[direction] != ctx.zone
-            || ctx.is_prefix_translated
-            || state.router().is_reply_on_other_port(slot, direction, ctx)
-        {
-            match state.router().check_arrival(slot, direction, ctx, ctx.addressed(frame.data())) {
-                Arrival::Expected => {}
-                Arrival::Moves(path) => {
-                    state.path_follower().move_session(slot, path, direction, Some(ctx.zone))
-                }
-                Arrival::PathLost => {
-                    return self.process_packet_without_path(
-                        state,
-                        frame,
-                        ctx,
-                        (slot, direction),
-                        DropReason::ZoneMismatch,
-                        now,
-                    );
-                }
-                Arrival::WrongZone => return Verdict::Drop(DropReason::ZoneMismatch),
-            }
-        }
-        if state.sessions.hot(slot).flags & hot_flag::AWAITING_PEER_ACK != 0
-            && let Some(verdict) = self.queue_behind_held_packet(state, frame, ctx)
-        {
-            return verdict;
-        }
-        if state.evaluator().needs_reevaluation(slot) && !self.reevaluate_on_packet(state, slot) {
-            return Verdict::Drop(DropReason::PolicyRevoked);
-        }
-        if state.nat.is_nat_mismatch(&state.sessions, slot, direction, ctx) {
-            return Verdict::Drop(DropReason::NatMismatch);
-        }
-        let egress = match self.session_egress(state, slot, direction, ctx) {
-            Ok(egress) => egress,
-            Err(EgressError::Drop(reason @ (DropReason::UplinkLost | DropReason::ZoneMismatch))) => {
-                return self.process_packet_without_path(state, frame, ctx, (slot, direction), reason, now);
-            }
-            Err(EgressError::Drop(reason @ DropReason::PolicyRevoked)) => return Verdict::Drop(reason),
-            Err(error) => {
-                let real: Tuple = state.nat.tuple_with_real_addresses(&state.sessions, slot);
-                let key: RouteKey = route_key(&real, direction, Some(ctx.ingress_port));
-                return self.handle_egress_error(state, frame.data(), ctx, &key, error, now);
-            }
-        };
-        if state.sessions.cold_lines(slot).has_local_flag(local_flag::WATCHED_FOR_STALL)
-            && let Some(verdict) = self.end_if_stalled(state, frame, ctx, (slot, direction), now)
-        {
-            return verdict;
-        }
-        if direction == Direction::Original
-            && !(self.is_nat_valid_on_egress(state, slot, egress.port)
-                && state.nat.ensure_nat_mapping(
-                    &mut state.sessions,
-                    state.cluster_view.as_deref(),
-                    slot,
-                    state.clock,
-                ))
-        {
-            // The session's NAT mapping is no longer usable: replies would arrive on another interface or not
-            // at all. Start a new session.
-            state.ending().end_session(slot, EndReason::Denied);
-            return self.process_first_packet(state, frame, ctx, None, now);
-        }
-        if egress.zone != Some(state.sessions.hot(slot).ingress_zones[direction.opposite()]) {
-            return Verdict::Drop(DropReason::ZoneMismatch);
-        }
-        if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {
-            return verdict;
-        }
-        if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
-            return self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
-        }
-        if let L4::Tcp(segment) = &ctx.packet.l4_info
-            && segment.flags & tcp_flags::SYN != 0
-            && let Some(syn) = state.observe_reconnection(slot, direction, ctx)
-        {
-            let Some(new_slot) = self.replace_lost_connection(state, slot, syn, ctx, now) else {
-                return Verdict::Drop(DropReason::TcpNoSession);
-            };
-            slot = new_slot;
-        }
-        if let L4::Tcp(segment) = &ctx.packet.l4_info
-            && segment.flags & tcp_flags::SYN != 0
-            && tcp::is_syn_ack_for_other_syn(
-                &state.sessions.cold_lines(slot).tracking_by_direction,
-                direction,
-                segment,
-            )
-            && self.try_park(state, frame, ctx, DropReason::TcpOutOfWindow, now)
-        {
-            // The segment answers a newer connection, whose session a peer has yet to replicate.
-            return Verdict::Consumed;
-        }
-        if let L4::Tcp(segment) = &ctx.packet.l4_info
-            && state.is_ahead_of_replacement(slot, direction, segment)
-        {
-            // If the old session forwarded this segment, the new one would never complete its handshake.
-            let reason = DropReason::TcpOutOfWindow;
-            return if self.try_park(state, frame, ctx, reason, now) {
-                Verdict::Consumed
-            } else {
-                Verdict::Drop(reason)
-            };
-        }
-        let HotLine { connection_state: previous_state, last_seen_ms, .. } = *state.sessions.hot(slot);
-        let track_result = state.tracker().track_packet(slot, direction, ctx, now);
-        match track_result {
-            TrackResult::Accepted => {}
-            TrackResult::NeedsAlg => state.parse_ftp_control(frame.data(), ctx, slot, direction, now),
-            TrackResult::NewConnection => {
-                return self.process_first_packet(state, frame, ctx, Some(slot), now);
-            }
-            // The rest of the handshake may have passed through a peer, whose record is in flight.
-            TrackResult::Refused(reason @ DropReason::TcpEarlyData)
-                if !state.sessions.is_local_only(slot) && self.try_park(state, frame, ctx, reason, now) =>
-            {
-                return Verdict::Consumed;
-            }
-            TrackResult::Refused(reason) => return Verdict::Drop(reason),
-        }
-        state.reporter().report_state_change(slot, previous_state);
-        let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);
-        let verdict =
-            self.forward_packet(state, frame, ctx, (slot, direction), &egress, nat_rewrite.as_ref());
-        if track_result == TrackResult::NeedsAlg
-            && direction == Direction::Reply
-            && !egress.is_relay
-            && verdict == Verdict::Transmit(egress.port)
-        {
-            rewrite_ftp_server_address(&state.sessions, &state.nat, frame.data_mut(), ctx, slot);
-        }
-        if verdict == Verdict::Transmit(egress.port)
-            && state.sessions.fastpath_shard().is_enabled_on_both_ports(ctx.ingress_port, egress.port)
-        {
-            state.offloader().try_offload(
-                slot,
-                direction,
-                ctx.ingress_port,
-                now.wrapping_ms_u32().wrapping_sub(last_seen_ms),
-            );
-        }
-        state.ending().end_if_closed(slot);
-        verdict
     }
 }

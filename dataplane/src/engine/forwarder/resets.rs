@@ -181,7 +181,7 @@ impl Forwarder {
         state.ending().end_session_with_claim(slot, EndReason::Denied, claim);
     }
 
-    /// Like [`ShardState::clear_sessions`], but resets the connections that would otherwise continue in reverse.
+    /// Like [`ShardState::clear_sessions_without_resets`], but resets the connections that would otherwise continue in reverse.
     /// Stops early if the outbox is full.
     pub fn clear_sessions(
         &mut self,

@@ -1,8 +1,8 @@
 //! Dry run of a candidate policy against the live sessions.
 
 use crate::addr::Addr;
+use crate::engine::state::borrowers::Inspector;
 use crate::engine::state::multicast::is_multicast_session;
-use crate::engine::state::owners::Inspector;
 use crate::names::RuleId;
 use crate::table::SlotId;
 use crate::time::Now;

@@ -5,8 +5,8 @@
 //! its hot cache line matches.
 
 use crate::addr::{Addr, Tuple};
+use crate::engine::state::borrowers::Inspector;
 use crate::engine::state::dummy_sessions::DUMMY_DESTINATION_ADDRESS;
-use crate::engine::state::owners::Inspector;
 use crate::engine::state::session_events::SessionEvent;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::PortId;

@@ -3,7 +3,7 @@
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::path::{SessionRoute, route_key};
-use crate::engine::state::owners::Inspector;
+use crate::engine::state::borrowers::Inspector;
 use crate::names::ZoneId;
 use crate::route::{RouteResolution, RouteScope};
 use crate::session::Direction;

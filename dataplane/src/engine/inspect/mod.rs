@@ -1,6 +1,6 @@
 //! Queries with which the control plane inspects a shard between packet batches. They are methods of
 //! `Inspector`, and a scan covers a bounded number of slots per call: start at cursor 0 and pass each
-//! returned cursor to the next call. Only `clear_sessions`, and `corrupt_session` in tests, modify the shard.
+//! returned cursor to the next call. Only clearing sessions, and `corrupt_session` in tests, modify the shard.
 //!
 //! | Module | Responsibility |
 //! |---|---|

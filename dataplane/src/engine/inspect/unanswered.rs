@@ -2,7 +2,7 @@
 
 use crate::addr::{Addr, Tuple};
 use crate::engine::ageing::UnansweredFlow;
-use crate::engine::state::owners::Inspector;
+use crate::engine::state::borrowers::Inspector;
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;

@@ -1,7 +1,7 @@
 //! Finds the addresses that sessions still use.
 
 use crate::addr::Addr;
-use crate::engine::state::owners::Inspector;
+use crate::engine::state::borrowers::Inspector;
 use crate::table::{HotLine, SlotId};
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,6 +1,6 @@
 //! Finds the zone, rule, application and timeout class IDs that sessions still use.
 
-use crate::engine::state::owners::Inspector;
+use crate::engine::state::borrowers::Inspector;
 use crate::table::SlotId;
 use tidegate_rules::used_ids::{PolicyObjectIdKind, UsedIds};
 

@@ -4,7 +4,7 @@
 use crate::addr::{Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::replication::replicated_directions;
-use crate::engine::state::owners::Inspector;
+use crate::engine::state::borrowers::Inspector;
 use crate::names::ZoneId;
 use crate::session::Direction;
 use crate::session::record::SessionId;

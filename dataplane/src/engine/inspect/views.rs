@@ -5,8 +5,8 @@ use crate::addr::{Addr, Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::inspect::filter::{ChildSessionFilter, SessionFilter};
 use crate::engine::path::UPLINK_LOST;
+use crate::engine::state::borrowers::Inspector;
 use crate::engine::state::multicast::is_multicast_session;
-use crate::engine::state::owners::Inspector;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::{PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
@@ -379,7 +379,8 @@ impl ShardState {
     /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
     /// Their FTP data connections end shortly afterwards, unless the filter has `ChildSessionFilter::Excluded`.
     /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
-    pub fn clear_sessions(
+    /// `session clear` uses [`Forwarder::clear_sessions`](crate::engine::Forwarder::clear_sessions) instead.
+    pub fn clear_sessions_without_resets(
         &mut self,
         cursor: u32,
         scan_max: u32,

@@ -2,7 +2,7 @@
 
 use crate::drops::DropReason;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, SharedLimitState, Shortage};
-use crate::engine::state::owners::{Admission, LimitCheck};
+use crate::engine::state::borrowers::{Admission, LimitCheck};
 use crate::engine::{EngineEvent, ShardState};
 use crate::session::State;
 use crate::table::SlotId;

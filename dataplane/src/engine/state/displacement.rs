@@ -4,7 +4,7 @@ use crate::addr::{Addr, proto};
 use crate::engine::limits::{PortRange, Shortage, is_idle_candidate};
 use crate::engine::nat::{NatReservation, is_closed_or_reset};
 use crate::engine::replication::NETWORK_DELAY_MARGIN_MS;
-use crate::engine::state::owners::{Admission, LimitCheck};
+use crate::engine::state::borrowers::{Admission, LimitCheck};
 use crate::session::record::{cold_flag, count_flag};
 use crate::session::replica::DeletionClaim;
 use crate::session::{EndReason, State};

@@ -4,7 +4,7 @@ use crate::addr::proto;
 use crate::engine::ageing::{ResetStep, SessionResets};
 use crate::engine::hot_flag;
 use crate::engine::replication::{IdleQuery, deletion_record, is_permanently_replaceable};
-use crate::engine::state::owners::Ending;
+use crate::engine::state::borrowers::Ending;
 use crate::session::record::{SessionId, local_flag};
 use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, State, tcp};

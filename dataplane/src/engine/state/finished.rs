@@ -3,8 +3,8 @@
 
 use crate::addr::{Tuple, proto};
 use crate::engine::limits::{PortRange, Shortage};
+use crate::engine::state::borrowers::LimitCheck;
 use crate::engine::state::dummy_sessions::is_dummy;
-use crate::engine::state::owners::LimitCheck;
 use crate::session::record::{ColdLines, cold_flag, count_flag, local_flag};
 use crate::session::{State, tcp};
 use crate::table::{HotLine, SlotId};

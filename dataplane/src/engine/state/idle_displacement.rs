@@ -1,7 +1,7 @@
 //! Lets new flows displace idle established sessions (`docs/internals/overload.md#idle-sessions`).
 
 use crate::engine::limits::{LimitHit, NewFlow, SESSIONS_PER_FREE_SLOT_FOR_GROUP, Shortage};
-use crate::engine::state::owners::{Admission, LimitCheck};
+use crate::engine::state::borrowers::{Admission, LimitCheck};
 use crate::session::State;
 use crate::session::record::cold_flag;
 use crate::table::{HotLine, SlotId};

@@ -3,7 +3,7 @@
 
 use crate::addr::{Addr, proto};
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, Shortage};
-use crate::engine::state::owners::LimitCheck;
+use crate::engine::state::borrowers::LimitCheck;
 use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::NamedLimit;

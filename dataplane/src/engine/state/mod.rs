@@ -1,7 +1,7 @@
 //! Per-shard state: the components of a shard, and the operations that span several of them.
 //!
 //! The components (`sessions`, `limits`, `nat`, `alg`, `replication`, `ageing`, `path` and `fastpath`) never
-//! import this module. [`ShardState`] holds them, and lends them to the [`owners`] of the operations.
+//! import this module. [`ShardState`] holds them, and lends them to the [`borrowers`], which perform the operations.
 //!
 //! The [`Forwarder`](super::Forwarder) updates this state for packets, and replication ([`replica`]) updates
 //! it for records from peers. Neither calls the other. They communicate through [`QueuedPacketWaitFlags`] and
@@ -10,7 +10,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | This module | Construction, and activating policies and routes |
-//! | `owners` | The types that own the operations, what each borrows, and the modules that have their methods |
+//! | `borrowers` | The types that perform the operations, what each borrows, and the modules that have their methods |
 //! | `activation` | What the shard knows about its policy, apart from the rules |
 //! | `reconnect` | SYNs that arrive on open connections |
 //! | `nat`, `fastpath` | Attaching and polling the state that the shard shares with other workers and the kernel |
@@ -23,6 +23,7 @@
 mod activation;
 mod admission;
 mod alg;
+pub(super) mod borrowers;
 pub(super) mod counters;
 mod displacement;
 pub(super) mod dummy_sessions;
@@ -36,7 +37,6 @@ mod limit_check;
 pub(super) mod multicast;
 mod nat;
 mod offload;
-pub(super) mod owners;
 mod ownership;
 pub(super) mod paths;
 pub(super) mod reconnect;
@@ -120,7 +120,7 @@ pub(in crate::engine) struct ReplicationProgress {
 ///   `take_events`.
 /// - With replication enabled, pass records from peers to `apply_session_record` and `apply_deletion`, and
 ///   read local changes with `next_change`.
-/// - Between batches, serve the control plane with `inspector` and `clear_sessions`.
+/// - Between batches, serve the control plane with `inspector`.
 pub struct ShardState {
     pub(in crate::engine) config: EngineConfig,
     pub(in crate::engine) sessions: Sessions,

@@ -2,7 +2,7 @@
 //! permits, and the timeout and options that they share. A template is the session of a multicast stream.
 
 use crate::addr::Tuple;
-use crate::engine::state::owners::Evaluator;
+use crate::engine::state::borrowers::Evaluator;
 use crate::names::{TimeoutClassId, ZoneId};
 use crate::route::{MulticastRoute, PortId, PortSet};
 use crate::session::Direction;

@@ -3,7 +3,7 @@
 
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::hot_flag;
-use crate::engine::state::owners::Offloader;
+use crate::engine::state::borrowers::Offloader;
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
 use crate::route::{Egress, EgressId, PortId, PortInfo, RouteResolution};
 use crate::session::record::{cold_flag, local_flag};

@@ -2,7 +2,7 @@
 
 use crate::addr::proto;
 use crate::engine::replication::ReceivedRecord;
-use crate::engine::state::owners::Ownership;
+use crate::engine::state::borrowers::Ownership;
 use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
 use crate::session::record::{ColdLines, SessionId};
 use crate::session::replica::DeletionClaim;

@@ -2,7 +2,7 @@
 
 use crate::engine::path::stall::StallTimer;
 use crate::engine::path::{PathRule, SessionRoute};
-use crate::engine::state::owners::PathFollower;
+use crate::engine::state::borrowers::PathFollower;
 use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;

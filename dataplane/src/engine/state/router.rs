@@ -4,7 +4,7 @@ use crate::addr::{Addr, proto};
 use crate::engine::ageing::RoutedReset;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::{PathRule, PathSelector, Permission, SessionRoute};
-use crate::engine::state::owners::Router;
+use crate::engine::state::borrowers::Router;
 use crate::names::ZoneId;
 use crate::packet::build::TcpReset;
 use crate::route::{Egress, EgressId, PortId, RouteResolution, TUNNEL_PORT};

@@ -6,8 +6,8 @@
 //! deleted at a peer's request normally produce no event.
 
 use crate::addr::Tuple;
+use crate::engine::state::borrowers::Reporter;
 use crate::engine::state::events::{EVENT_QUEUE_CAPACITY, RESERVED_NON_SESSION_EVENTS};
-use crate::engine::state::owners::Reporter;
 use crate::engine::{EngineEvent, ShardState};
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::PortId;

@@ -67,7 +67,7 @@ fn reused_slot_keeps_no_old_state() {
     // Fails if the old session's counters or TCP state leak into the new session.
     let mut lab = EngineLab::new(POLICY, 1000);
     lab.connect(4000, 80);
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     lab.verdict(OUT, udp(true, 4000, 53, 1));
     let s = lab.only_session();
     assert_eq!((s.directions[0].packets, s.directions[1].packets), (1, 0));
@@ -119,6 +119,9 @@ fn j10_j11_session_filters_match_and_combine() {
         assert_eq!(counts.by_protocol.iter().sum::<u64>(), expected as u64);
     }
     let udp_only = SessionFilter { protocol: Some(17), ..base() };
-    assert_eq!(lab.engine.shard_state.clear_sessions(0, u32::MAX, &udp_only, lab.now), (None, 2));
+    assert_eq!(
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &udp_only, lab.now),
+        (None, 2)
+    );
     assert_eq!(lab.sessions().len(), 2);
 }

@@ -89,7 +89,12 @@ fn nat_sessions_match_their_arrival_tuples() {
     assert!(!fixture.forward_on_fastpath(&tuple.reversed()) && !fixture.forward_on_fastpath(&public));
     assert_eq!(fixture.only_session().directions.map(|direction| direction.packets), [2, 2]);
     assert_eq!(
-        fixture.lab.engine.shard_state.clear_sessions(0, 1000, &SessionFilter::default(), fixture.lab.now).1,
+        fixture
+            .lab
+            .engine
+            .shard_state
+            .clear_sessions_without_resets(0, 1000, &SessionFilter::default(), fixture.lab.now)
+            .1,
         1
     );
     assert!(!fixture.forward_on_fastpath(&tuple) && !fixture.forward_on_fastpath(&public.reversed()));
@@ -120,7 +125,7 @@ fn state_changes_unoffload_sessions() {
                     .lab
                     .engine
                     .shard_state
-                    .clear_sessions(0, 1000, &SessionFilter::default(), fixture.lab.now)
+                    .clear_sessions_without_resets(0, 1000, &SessionFilter::default(), fixture.lab.now)
                     .1,
                 1
             )
@@ -191,7 +196,12 @@ fn entry_reuse_waits_for_grace_period() {
     let mut fixture = FastPathLab::new();
     let old = fixture.open_udp_flow(4000);
     assert!(fixture.forward_on_fastpath(&old));
-    fixture.lab.engine.shard_state.clear_sessions(0, 1000, &SessionFilter::default(), fixture.lab.now);
+    fixture.lab.engine.shard_state.clear_sessions_without_resets(
+        0,
+        1000,
+        &SessionFilter::default(),
+        fixture.lab.now,
+    );
     let new = fixture.open_udp_flow(4001);
     assert!(!fixture.forward_on_fastpath(&new) && !fixture.forward_on_fastpath(&old));
     fixture.lab.wait_ms(1_000);
@@ -209,7 +219,12 @@ fn end_event_includes_fastpath_counters() {
     fixture.lab.engine.shard_state.set_has_session_watcher(true);
     let tuple = fixture.open_udp_flow(4000);
     (0..5).for_each(|_| assert!(fixture.forward_on_fastpath(&tuple)));
-    fixture.lab.engine.shard_state.clear_sessions(0, 1000, &SessionFilter::default(), fixture.lab.now);
+    fixture.lab.engine.shard_state.clear_sessions_without_resets(
+        0,
+        1000,
+        &SessionFilter::default(),
+        fixture.lab.now,
+    );
     let mut ended = None;
     fixture.lab.engine.shard_state.take_events(&mut |event| {
         if let EngineEvent::Session(SessionEvent {

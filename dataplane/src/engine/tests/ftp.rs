@@ -205,7 +205,7 @@ fn j12_pinholes_close_on_timeout_or_control_close() {
     // Clearing the control session closes the pinhole immediately.
     let mut control = ControlConnection::open(&mut lab, 4001);
     control.send_from_client(&mut lab, PORT_COMMAND);
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     assert_denied(lab.verdict(IN, syn(SERVER, 20, CLIENT, 50_000)));
 }
 
@@ -227,7 +227,7 @@ fn send_data(lab: &mut EngineLab, n: u32) -> Verdict {
 fn clear_sessions(lab: &mut EngineLab, child_session_filter: ChildSessionFilter, dport: Option<u16>) -> u32 {
     let destination_port = dport.map(|port| PortFilter { first_port: port, last_port: port });
     let filter = SessionFilter { child_session_filter, destination_port, ..SessionFilter::default() };
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now).1
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now).1
 }
 
 /// Fails if an `Excluded` clear ends the data session, if other clears of the parent leave it alive, or if a
@@ -334,7 +334,7 @@ fn j12_workers_share_pinholes() {
         ..SessionFilter::default()
     };
     for lab in &mut shards.0 {
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now);
     }
     shards.0.iter_mut().for_each(|lab| lab.wait_ms(100));
     assert!(shards.0.iter().all(|lab| lab.sessions().is_empty()));

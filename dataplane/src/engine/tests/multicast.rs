@@ -148,7 +148,7 @@ fn j13_one_session_forwards_to_every_leaf() {
     assert_eq!((counts.multicast_sessions, counts.live_count(), counts.valid_sessions), (1, 1, 1));
     let by_leaf = SessionFilter { port: Some(DMZ), ..SessionFilter::default() };
     assert_eq!(
-        lab.engine.shard_state.clear_sessions(0, 100, &by_leaf, lab.now).1,
+        lab.engine.shard_state.clear_sessions_without_resets(0, 100, &by_leaf, lab.now).1,
         1,
         "a leaf names its template"
     );
@@ -362,7 +362,7 @@ fn j13_peer_forwards_when_preferred_node_does_not() {
     let first = forwarding_nodes(&mut c, &[1, 2], 5000);
     let (absent, other) = if first == [1] { (1, 2) } else { (2, 1) };
     let now = c.node(absent).now;
-    c.node(absent).engine.shard_state.clear_sessions(0, 100, &SessionFilter::default(), now);
+    c.node(absent).engine.shard_state.clear_sessions_without_resets(0, 100, &SessionFilter::default(), now);
     c.replicate();
     assert!(forwarding_nodes(&mut c, &[other], 5000).is_empty());
     c.wait_ms(1_100);

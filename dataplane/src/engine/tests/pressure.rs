@@ -156,7 +156,7 @@ fn source_limit_counts_live_sessions() {
     }
     assert_eq!(drop_reason(lab.verdict(OUT, udp(true, 4, 7777, 1))), DropReason::SourceLimit);
     assert_eq!(lab.verdict(OUT, udp(true, 3, 7777, 1)), Verdict::Transmit(IN), "a live session goes on");
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     for port in 11..=13 {
         assert_eq!(lab.verdict(OUT, udp(true, port, 7777, 1)), Verdict::Transmit(IN));
     }
@@ -189,7 +189,10 @@ fn dummy_sessions_fill_table_and_age_out() {
     lab.wait_ms(1_100);
     assert_eq!(lab.engine.shard_state.inspector().table_summary().in_use, 1);
     assert_eq!(lab.engine.shard_state.create_dummy_sessions(10, 100, 0, lab.now), 9);
-    assert_eq!(lab.engine.shard_state.clear_sessions(0, u32::MAX, &dummy_session_filter(), lab.now).1, 9);
+    assert_eq!(
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &dummy_session_filter(), lab.now).1,
+        9
+    );
     assert_eq!(lab.only_session().directions[0].tuple.src, ip(CLIENT));
 }
 

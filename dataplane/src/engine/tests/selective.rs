@@ -47,7 +47,7 @@ fn policy_selects_replicated_sessions() {
         c.node(1).engine.shard_state.scan_owned_sessions(0, 1000, &mut |_| scanned += 1);
         assert_eq!(scanned, replicated.len(), "what a resync sends");
         let now = c.node(1).now;
-        c.node(1).engine.shard_state.clear_sessions(0, 1000, &SessionFilter::default(), now);
+        c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1000, &SessionFilter::default(), now);
         let deletions = c
             .read_records(1, 2)
             .iter()
@@ -123,7 +123,10 @@ fn sync_setting_applies_from_next_packet() {
     assert_eq!(c.read_records(1, 2), []);
     // A peer that already has a replica must still receive the deletion.
     let now = c.node(1).now;
-    assert_eq!(c.node(1).engine.shard_state.clear_sessions(0, 1000, &SessionFilter::default(), now).1, 3);
+    assert_eq!(
+        c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1000, &SessionFilter::default(), now).1,
+        3
+    );
     c.replicate();
     assert_eq!(c.session_counts(), [0, 0]);
 }
@@ -140,7 +143,7 @@ fn sessions_replicate_after_min_age() {
     c.wait_ms(3_000);
     let filter = SessionFilter { id: young_id, ..SessionFilter::default() };
     let now = c.node(1).now;
-    assert_eq!(c.node(1).engine.shard_state.clear_sessions(0, 1000, &filter, now).1, 1);
+    assert_eq!(c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1000, &filter, now).1, 1);
     c.wait_ms(1_900);
     assert_eq!(c.session_counts(), [3, 0]);
     assert_eq!(c.node(1).engine.shard_state.local_and_received_tombstone_counts().0, 0);

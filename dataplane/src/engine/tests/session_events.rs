@@ -49,7 +49,7 @@ fn j11_only_watchers_get_session_events() {
     );
     assert_eq!(established.id, created.id);
     lab.wait_ms(1_000);
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     let ended = take_session_events(&mut lab);
     assert_eq!(ended.len(), 2);
     assert!(ended.iter().all(|e| e.kind == SessionEventKind::Ended(EndReason::Cleared)), "{ended:?}");
@@ -87,7 +87,7 @@ fn reload_toggles_logging_of_live_session() {
         take_events(&mut lab);
         lab.set_policy(after);
         lab.verdict(OUT, udp(true, 4000, 53, 1));
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
         assert_eq!(take_session_events(&mut lab).len(), records);
     }
 }
@@ -175,12 +175,12 @@ fn j11_filters_match_sessions_and_events_alike() {
     ] {
         assert_eq!(source_ports(&lab, &filter), expected, "{filter:?}");
         // A session's end event reflects its current state, so the filter must match the same sessions.
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now);
         let events = take_session_events(&mut lab);
         let ended: Vec<_> = events.iter().filter(|e| matches!(e.kind, SessionEventKind::Ended(_))).collect();
         assert_eq!(ended.len(), expected.len());
         assert!(ended.iter().all(|e| filter.matches_event(e)), "{filter:?}");
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &base(), lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &base(), lab.now);
         assert!(take_session_events(&mut lab).iter().all(|e| !filter.matches_event(e)), "{filter:?}");
         // Recreate the initial state for the next filter.
         let now = Now(lab.now.0);

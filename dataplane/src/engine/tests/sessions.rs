@@ -374,7 +374,7 @@ fn f6_never_expiring_sessions_are_capped() {
         (100, 50)
     );
     let all = SessionFilter::default();
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &all, lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &all, lab.now);
     assert_eq!(lab.engine.shard_state.counters().never_expiring_sessions, 0);
 }
 

@@ -169,7 +169,10 @@ fn held_packet_of_cleared_session_is_dropped() {
     let mut c = cluster_with_setup_ack("one", "");
     assert_eq!(c.node(1).verdict(OUT, syn(4000)), Verdict::Consumed);
     let now = c.node(1).now;
-    assert_eq!(c.node(1).engine.shard_state.clear_sessions(0, 100, &SessionFilter::default(), now).1, 1);
+    assert_eq!(
+        c.node(1).engine.shard_state.clear_sessions_without_resets(0, 100, &SessionFilter::default(), now).1,
+        1
+    );
     set_acked_below(&mut c, 9, 9);
     assert!(drain_outbox(c.node(1)).is_empty() && c.node(1).sessions().is_empty());
     assert_eq!(c.node(1).engine.shard_state.counters().drops.get(DropReason::SetupUnacknowledged), 1);
@@ -186,7 +189,7 @@ fn full_queue_applies_timeout_action() {
             assert_eq!(c.node(1).verdict(OUT, syn(1 + n % 512)), Verdict::Consumed);
         }
         let now = c.node(1).now;
-        c.node(1).engine.shard_state.clear_sessions(0, 1, &SessionFilter::default(), now);
+        c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1, &SessionFilter::default(), now);
         let expected =
             if forwarded { Verdict::Transmit(IN) } else { Verdict::Drop(DropReason::SetupUnacknowledged) };
         assert_eq!(c.node(1).verdict(OUT, syn(5000)), expected);
@@ -238,7 +241,12 @@ fn held_flow_is_reported_like_any_other() {
         assert_eq!(c.node(1).verdict(OUT, syn(4000)) == Verdict::Consumed, peers == "all");
         set_acked_below(&mut c, 2, 2);
         let now = c.node(1).now;
-        c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
+        c.node(1).engine.shard_state.clear_sessions_without_resets(
+            0,
+            u32::MAX,
+            &SessionFilter::default(),
+            now,
+        );
         take_session_events(c.node(1))
     });
     assert_eq!(held.len(), 2);

@@ -72,7 +72,7 @@ fn asymmetric_pair_matches_engine_only() {
             }
             for pair in &mut pairs {
                 pair.nodes.iter_mut().for_each(|node| {
-                    _ = node.engine.shard_state.clear_sessions(
+                    _ = node.engine.shard_state.clear_sessions_without_resets(
                         0,
                         u32::MAX,
                         &SessionFilter::default(),

@@ -204,7 +204,12 @@ fn j4_j6_all_segment_orders_match_slow_path() {
                 }
             }
             for node in [&mut *accelerated, &mut *reference] {
-                node.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), node.now);
+                node.engine.shard_state.clear_sessions_without_resets(
+                    0,
+                    u32::MAX,
+                    &SessionFilter::default(),
+                    node.now,
+                );
             }
             assert_eq!(accelerated.take_events(), reference.take_events(), "{}", describe_case());
         }

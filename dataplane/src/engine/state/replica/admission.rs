@@ -2,7 +2,7 @@
 //! (`docs/internals/replication.md#who-decides` and `docs/internals/replication.md#ends`).
 
 use crate::engine::replication::{ApplyOutcome, PeerRecordRefusal, ReceivedRecord, TombstoneFlags};
-use crate::engine::state::owners::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::session::owner::NodeIncarnation;
 use crate::session::replica::DeletionRecord;
 use crate::session::tcp;

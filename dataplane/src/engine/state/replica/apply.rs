@@ -7,8 +7,8 @@ use crate::engine::replication::{
     build_received_record, find_implausible_field, is_permanently_replaceable, remote_last_seen_ms,
     tcp_state_from_record,
 };
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::engine::state::multicast::cold_flags_for_tuple;
-use crate::engine::state::owners::ReplicaApplier;
 use crate::engine::{BATCH_MAX, ShardState, hot_flag};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::{ColdLines, DirectionState, SessionId, local_flag};

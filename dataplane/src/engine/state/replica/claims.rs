@@ -4,7 +4,7 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::{ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, ReceivedRecord};
-use crate::engine::state::owners::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::engine::state::ownership::is_open_connection;
 use crate::session::replica::{DeletionClaim, DeletionRecord};
 use crate::session::{EndReason, tcp};

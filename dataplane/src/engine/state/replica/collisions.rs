@@ -6,7 +6,7 @@ use crate::engine::replication::{
     is_permanently_replaceable, is_same_connection, is_session_replaceable, replicated_directions,
     swap_directions_if_opposite,
 };
-use crate::engine::state::owners::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::session::EndReason;
 use crate::session::record::{DirectionState, SessionId};
 use crate::session::replica::SessionRecord;

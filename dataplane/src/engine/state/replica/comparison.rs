@@ -4,7 +4,7 @@
 use crate::addr::proto;
 use crate::engine::ShardState;
 use crate::engine::replication::replicated_directions;
-use crate::engine::state::owners::ReplicaReader;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
 use crate::session::replica::SessionSummary;

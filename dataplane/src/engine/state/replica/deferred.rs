@@ -4,7 +4,7 @@
 use crate::engine::replication::{
     ApplyOutcome, DeferredRecord, PeerIndex, RECORDS_PER_TUPLE_MAX, build_received_record,
 };
-use crate::engine::state::owners::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
 use crate::session::replica::{DeletionRecord, SessionOrigin, SessionRecord};

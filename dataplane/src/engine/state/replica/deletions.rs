@@ -6,7 +6,7 @@ use crate::engine::replication::{
     ApplyOutcome, NETWORK_DELAY_MARGIN_MS, PeerIndex, PeerRecordRefusal, is_permanently_replaceable,
     is_session_replaceable, replicated_directions,
 };
-use crate::engine::state::owners::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaApplier;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;

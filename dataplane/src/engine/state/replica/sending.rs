@@ -2,7 +2,7 @@
 
 use crate::engine::ShardState;
 use crate::engine::replication::{ChangeLogOverrun, LoggedChange, directions_for_peers};
-use crate::engine::state::owners::ReplicaReader;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::session::replica::{NatEndpoints, SessionOrigin, SessionRecord};
 use crate::table::SlotId;
 use crate::time::Now;

@@ -60,7 +60,13 @@ fn second_file_revives_no_cleared_session() {
         c.set_view(1, &[1]);
         let lab = c.node(1);
         assert!(restore(lab, &record));
-        assert_eq!(lab.engine.shard_state.clear_sessions(0, 100, &SessionFilter::default(), lab.now).1, 1);
+        assert_eq!(
+            lab.engine
+                .shard_state
+                .clear_sessions_without_resets(0, 100, &SessionFilter::default(), lab.now)
+                .1,
+            1
+        );
         c.heal();
         if !has_deletion {
             c.read_records(1, 2);

@@ -158,7 +158,12 @@ impl EngineLab {
     }
 
     pub(super) fn clear_all_sessions(&mut self) {
-        self.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), self.now);
+        self.engine.shard_state.clear_sessions_without_resets(
+            0,
+            u32::MAX,
+            &SessionFilter::default(),
+            self.now,
+        );
     }
 
     /// Drains the event queue, and returns each reported limit hit with its number of flows.

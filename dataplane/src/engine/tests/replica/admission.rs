@@ -43,7 +43,7 @@ fn peer_cannot_forge_or_revive_local_sessions() {
         lab.engine.shard_state.replica_reader().session_record(crate::table::SlotId(0), lab.now).unwrap()
     };
     let now = c.node(1).now;
-    c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
+    c.node(1).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), now);
     assert_eq!(c.apply(2, 1, &ReplicationRecord::Session(session)), ApplyOutcome::Corrected);
     session.origin.id.creation_time_and_serial = 1_000_000;
     assert_eq!(

@@ -25,11 +25,11 @@ fn session_lifecycle_replicates_to_all_nodes() {
     let filter = SessionFilter::default();
     let now = c.node(2).now;
     assert_eq!(
-        c.node(2).engine.shard_state.clear_sessions(0, u32::MAX, &filter, now).1,
+        c.node(2).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, now).1,
         0,
         "only the owner clears"
     );
-    assert_eq!(c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &filter, now).1, 1);
+    assert_eq!(c.node(1).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, now).1, 1);
     c.replicate();
     assert_eq!(c.session_counts(), [0, 0, 0]);
     assert_eq!(

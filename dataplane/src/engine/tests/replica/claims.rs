@@ -32,7 +32,7 @@ fn set_aggressive(lab: &mut EngineLab, aggressive_ageing: bool) {
 
 fn clear(lab: &mut EngineLab, protocol: u8) {
     let filter = SessionFilter { protocol: Some(protocol), ..SessionFilter::default() };
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now);
 }
 
 fn forwards(lab: &mut EngineLab) -> bool {

@@ -94,7 +94,7 @@ impl ClusterSimulation {
                 };
                 for node in 1..=nodes {
                     let lab = self.cluster.node(node);
-                    lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now);
+                    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now);
                 }
             }
             HistoryStep::Wait { ms } => self.cluster.nodes.iter_mut().for_each(|lab| lab.wait_ms(ms)),

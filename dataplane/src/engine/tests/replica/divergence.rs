@@ -24,7 +24,7 @@ fn read_split_records(
 
 fn clear_all(c: &mut EngineCluster) {
     for lab in &mut c.nodes {
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     }
 }
 
@@ -55,7 +55,7 @@ fn replied_collision_loser_is_deleted_everywhere() {
     let deletions = read_split_records(&mut c, 3, 2).1;
     assert_eq!(deletions.len(), 1);
     let now = c.node(1).now;
-    c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
+    c.node(1).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), now);
     assert_eq!(c.apply(3, 2, &ReplicationRecord::Deletion(deletions[0])), ApplyOutcome::Merged);
     replicate_and_sweep(&mut c);
     assert_eq!(c.session_counts(), [0, 0, 0]);
@@ -103,7 +103,7 @@ fn rejected_deletion_is_answered_with_session() {
     // Node 2 has removed the session and considers it ended.
     let now = c.node(2).now;
     c.set_view(2, &[2]);
-    c.node(2).engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), now);
+    c.node(2).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), now);
     c.read_records(2, 1);
     c.read_records(2, 3);
     c.set_view(2, &[1, 2, 3]);
@@ -272,7 +272,7 @@ fn resync_scans_tombstones_from_sequence_number() {
         let filter = SessionFilter { source_port: Some(one), ..Default::default() };
         let lab = c.node(1);
         heads.push(lab.engine.shard_state.change_log_head());
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &filter, lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &filter, lab.now);
     }
     let lab = c.node(1);
     for (n, since_seq) in heads.iter().enumerate() {

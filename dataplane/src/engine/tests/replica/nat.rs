@@ -167,7 +167,7 @@ fn ports_stay_quarantined_while_member_is_unreachable() {
     let count_allocatable = |lab: &mut EngineLab| {
         let allocated =
             (1_000..1_200).filter(|sport| send_udp_query(lab, *sport).0 == Verdict::Transmit(IN)).count();
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+        lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
         allocated
     };
     assert!(count_allocatable(lab) <= 56, "only what was never drawn");

@@ -70,7 +70,7 @@ fn sweep_removes_only_sessions_missing_at_owner() {
         ..Default::default()
     };
     let now = c.node(1).now;
-    c.node(1).engine.shard_state.clear_sessions(0, u32::MAX, &cleared_filter, now);
+    c.node(1).engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &cleared_filter, now);
     c.nodes.iter_mut().for_each(|lab| lab.now.0 += 5_000);
     resync(&mut c, 2);
     assert_eq!(c.session_counts()[1], 6);
@@ -153,14 +153,19 @@ fn log_coalesces_changes_and_reports_overrun() {
         lab.verdict(OUT, udp(true, sport, 7777, 1));
     }
     assert_eq!(lab.engine.shard_state.next_change(&mut cursor, lab.now), Err(ChangeLogOverrun));
-    lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
     // An overwritten tombstone counts as a lost change, unless all peers have acknowledged it.
     for (released, expect_overrun) in [(true, false), (false, true)] {
         let mut cursor = lab.engine.shard_state.change_log_head();
         let mut overruns_after_deletions = |lab: &mut EngineLab, n: u16, release: bool| {
             for sport in 1000..1000 + n {
                 lab.verdict(OUT, udp(true, sport, 7777, 1));
-                lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now);
+                lab.engine.shard_state.clear_sessions_without_resets(
+                    0,
+                    u32::MAX,
+                    &SessionFilter::default(),
+                    lab.now,
+                );
                 if release {
                     lab.engine
                         .shard_state

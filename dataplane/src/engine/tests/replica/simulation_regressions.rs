@@ -195,7 +195,10 @@ fn apply_after_tombstone_loss(cleared: bool) -> (EngineCluster, ApplyOutcome) {
     c.nodes.iter_mut().for_each(|lab| lab.wait_ms(15_000));
     c.node(2).verdict(OUT, flow_packet());
     let clear = |lab: &mut EngineLab| {
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now).1
+        lab.engine
+            .shard_state
+            .clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now)
+            .1
     };
     if cleared {
         assert_eq!(clear(c.node(1)), 1);
@@ -258,7 +261,10 @@ fn non_owner_remembers_clear_without_tombstone() {
     // session during a partition would accept it again from any node that missed the clear.
     let mut c = cluster_with_few_tombstones(2);
     let clear = |lab: &mut EngineLab| {
-        lab.engine.shard_state.clear_sessions(0, u32::MAX, &SessionFilter::default(), lab.now).1
+        lab.engine
+            .shard_state
+            .clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now)
+            .1
     };
     assert_eq!(clear(c.node(2)), 1);
     (0..8).for_each(|n| {

@@ -46,7 +46,10 @@ pub(super) async fn remove_dummy_sessions(workers: &NodeWorkers) {
         let mut cursor = Some(0);
         while let Some(at) = cursor {
             let clear_batch = move |engine: &mut Engine, now| {
-                engine.shard_state.clear_sessions(at, SESSIONS_PER_BATCH, &dummy_session_filter(), now).0
+                engine
+                    .shard_state
+                    .clear_sessions_without_resets(at, SESSIONS_PER_BATCH, &dummy_session_filter(), now)
+                    .0
             };
             // Skip a hung worker. `status` reports it, and its dummy sessions will expire.
             cursor = workers.run_on_worker(worker, clear_batch).await.unwrap_or(None);

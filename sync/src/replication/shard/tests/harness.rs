@@ -432,7 +432,12 @@ impl TestCluster {
             source_port: Some(tidegate_dataplane::engine::PortFilter { first_port: port, last_port: port }),
             ..Default::default()
         };
-        node.workers[usize::from(shard)].engine.shard_state.clear_sessions(0, u32::MAX, &filter, now);
+        node.workers[usize::from(shard)].engine.shard_state.clear_sessions_without_resets(
+            0,
+            u32::MAX,
+            &filter,
+            now,
+        );
     }
 
     /// Advances time in steps of one millisecond.

@@ -1,8 +1,8 @@
-//! The types that own the operations of a shard, and the components that each may read and write.
+//! The types whose methods span several components of a shard, and the components that each may read and write.
 //!
-//! An owner is a set of references into [`ShardState`], which a caller borrows for one operation, as in
-//! `state.admission().admit_session(flow, None)`. An owner can borrow those that are declared above it, and never
-//! `ShardState` itself. Each comment names the modules that have the owner's methods.
+//! A borrower is a set of references into [`ShardState`], which a caller takes for one operation, as in
+//! `state.admission().admit_session(flow, None)`. A borrower can use those that are declared above it, and never
+//! `ShardState` itself. Each comment names the modules that have the borrower's methods.
 
 use crate::engine::ageing::{ResetQueue, SweepCursor, UnansweredFlows};
 use crate::engine::alg::AlgState;
@@ -22,11 +22,11 @@ use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::Policy;
 
-/// Declares an owner, and the method that borrows it from each of the types after `on`.
-macro_rules! owner {
+/// Declares a borrower, and the method that borrows it from each of the types after `on`.
+macro_rules! borrower {
     ($(#[$doc:meta])* $vis:vis struct $name:ident $fields:tt fn $method:ident() on $($lender:ty),+) => {
-        owner!(@struct $(#[$doc])* $vis $name $fields);
-        $(impl $lender { owner!(@method $vis $method $name $fields); })+
+        borrower!(@struct $(#[$doc])* $vis $name $fields);
+        $(impl $lender { borrower!(@method $vis $method $name $fields); })+
     };
     (@struct $(#[$doc:meta])* $vis:vis $name:ident {
         $(writes { $($write:ident: $write_type:ty),+ $(,)? })?
@@ -41,10 +41,10 @@ macro_rules! owner {
         }
     };
     (@method $vis:vis $method:ident $name:ident { writes $($fields:tt)+ }) => {
-        owner!(@borrow [mut] $vis $method $name $($fields)+);
+        borrower!(@borrow [mut] $vis $method $name $($fields)+);
     };
     (@method $vis:vis $method:ident $name:ident { $($fields:tt)+ }) => {
-        owner!(@borrow [] $vis $method $name {} $($fields)+);
+        borrower!(@borrow [] $vis $method $name {} $($fields)+);
     };
     (@borrow [$($mutability:tt)?] $vis:vis $method:ident $name:ident
         { $($write:ident: $write_type:ty),* $(,)? }
@@ -52,14 +52,14 @@ macro_rules! owner {
         $(copies { $($copy:ident: $copy_type:ty),+ })?
     ) => {
         #[inline(always)]
-        #[allow(unreachable_pub, reason = "a private owner may borrow a public one")]
+        #[allow(unreachable_pub, reason = "a private borrower may borrow a public one")]
         $vis fn $method(&$($mutability)? self) -> $name<'_> {
             $name { $($write: &mut self.$write,)* $($read: &self.$read,)+ $($($copy: self.$copy,)+)? }
         }
     };
 }
 
-owner! {
+borrower! {
     /// Tells which node decides about a session (`ownership`).
     pub(in crate::engine) struct Ownership {
         reads {
@@ -71,7 +71,7 @@ owner! {
         Offloader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
-owner! {
+borrower! {
     /// Evaluates live sessions against the policy (`evaluate`, `multicast`).
     pub(in crate::engine) struct Evaluator {
         reads {
@@ -83,7 +83,7 @@ owner! {
         ReplicaReader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
-owner! {
+borrower! {
     /// Routes the packets of live sessions (`router`).
     pub(in crate::engine) struct Router {
         reads {
@@ -94,7 +94,7 @@ owner! {
     fn router() on ShardState, Reporter<'_>, Ending<'_>, PathFollower<'_>, Offloader<'_>, Inspector<'_>
 }
 
-owner! {
+borrower! {
     /// Queues events for the control plane (`session_events`).
     pub(in crate::engine) struct Reporter {
         writes { counters: EngineCounters, events: EventQueue }
@@ -107,7 +107,7 @@ owner! {
     fn reporter() on ShardState, Ending<'_>, Admission<'_>, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Updates a session's timeout class, limit counts and flags (`settings`).
     pub(in crate::engine) struct SessionSettings {
         writes {
@@ -122,7 +122,7 @@ owner! {
     fn settings() on ShardState, Ending<'_>, Tracker<'_>, PathFollower<'_>, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Ends a session, and releases what every component holds for it (`ending`).
     pub(in crate::engine) struct Ending {
         writes {
@@ -139,7 +139,7 @@ owner! {
     fn ending() on ShardState, Admission<'_>, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Updates the state and the idle timer of a session for each packet (`track`).
     pub(in crate::engine) struct Tracker {
         writes {
@@ -155,7 +155,7 @@ owner! {
     fn tracker() on ShardState
 }
 
-owner! {
+borrower! {
     /// Moves sessions to other uplinks and zones, and owns `routing` (`paths`).
     pub(in crate::engine) struct PathFollower {
         writes {
@@ -171,7 +171,7 @@ owner! {
     fn path_follower() on ShardState, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Finds the limit that a new flow reaches, and the sessions that it may displace (`limit_check`,
     /// `finished`, `idle_displacement`).
     pub(in crate::engine) struct LimitCheck {
@@ -186,7 +186,7 @@ owner! {
     fn limit_check() on ShardState, Admission<'_>
 }
 
-owner! {
+borrower! {
     /// Admits new flows, displaces sessions for them, and owns `admission_state` (`admission`,
     /// `displacement`, `idle_displacement`).
     pub(in crate::engine) struct Admission {
@@ -204,7 +204,7 @@ owner! {
     fn admission() on ShardState, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Decides which sessions take the XDP fast path, and writes their entries (`offload`).
     pub(in crate::engine) struct Offloader {
         writes { sessions: Sessions }
@@ -218,7 +218,7 @@ owner! {
     fn offloader() on ShardState
 }
 
-owner! {
+borrower! {
     /// Builds the records for peers, and compares the table with theirs (`replica::sending`,
     /// `replica::comparison`).
     pub struct ReplicaReader {
@@ -232,7 +232,7 @@ owner! {
     fn replica_reader() on ShardState, ReplicaApplier<'_>
 }
 
-owner! {
+borrower! {
     /// Applies the peers' records and deletions, and owns `replication_progress` (`replica`). A record can
     /// create, move, displace or end a session, so this type borrows the most.
     pub(in crate::engine) struct ReplicaApplier {
@@ -251,7 +251,7 @@ owner! {
     fn replica_applier() on ShardState
 }
 
-owner! {
+borrower! {
     /// Answers the control plane's queries (`engine::inspect`).
     pub struct Inspector {
         reads {
