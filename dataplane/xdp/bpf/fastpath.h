@@ -11,8 +11,8 @@
 // The parsed headers of a packet that may be eligible for the fast path.
 struct parsed_packet {
 	struct ip_address src, dst;
-	// The time against which all leases are checked.
-	__u64 now_ns;
+	// The end of the lease of a virtual destination MAC address, or 0 for the interface's own address.
+	__u64 mac_expires_ns;
 	// Lengths in bytes of the IP packet and of its payload.
 	__u32 length, l4_length;
 	// Checksum of the pseudo-header.
@@ -264,6 +264,7 @@ static __always_inline int forward_offloaded(hook_context *ctx, const struct por
 	void *end = (void *)(long)ctx->data_end;
 	struct fastpath_entry *entry = find_entry(pkt, config);
 	__u32 dir, number, idle, now_ms, out, slot;
+	__u64 now_ns;
 	enum track_result tracked = ACCEPTED;
 	__s32 full_checksum;
 	int direction;
@@ -285,7 +286,11 @@ static __always_inline int forward_offloaded(hook_context *ctx, const struct por
 		return 0;
 	number = entry->shard;
 	shard = bpf_map_lookup_elem(&express_shards, &number);
-	if (!shard || entry->generation != shard->generation || shard->lease_ns < pkt->now_ns)
+	if (!shard || entry->generation != shard->generation)
+		return 0;
+	now_ns = read_clock_ns();
+	// The subtraction turns 0 into a time that never comes.
+	if (shard->lease_ns < now_ns || pkt->mac_expires_ns - 1 < now_ns)
 		return 0;
 	out = hop->port;
 	link = bpf_map_lookup_elem(&express_macs, &out);
@@ -438,8 +443,7 @@ static __always_inline int run_fastpath(hook_context *ctx)
 	// Require space for a tag in every frame, so that the verifier knows the same bounds with and without one.
 	if (!config || config->drops_transit || !in_bounds(eth, sizeof(*eth) + sizeof(struct vlan_tag), end))
 		return 0;
-	pkt.now_ns = read_clock_ns();
-	pkt.ingress_port = find_ingress_port(eth, stripped, config, pkt.now_ns);
+	pkt.ingress_port = find_ingress_port(eth, stripped, config, &pkt.mac_expires_ns);
 	if (!pkt.ingress_port)
 		return 0;
 	pkt.tag_len = frame_tag_len(eth);

@@ -27,16 +27,14 @@ static __always_inline __u32 mac_differs(const __u8 *a, const __u8 *b)
 	return (*(__u32 *)a ^ *(__u32 *)b) | (*(__u16 *)(a + 4) ^ *(__u16 *)(b + 4));
 }
 
-// Returns the lease if this node accepts frames for `mac` in the VLAN, and otherwise 0.
-static __always_inline const struct virtual_mac_lease *find_virtual_mac(const __u8 *mac, __u32 vlan, __u64 now_ns)
+// Returns this node's lease for `mac` in the VLAN, which may have expired, or 0.
+static __always_inline const struct virtual_mac_lease *find_virtual_mac(const __u8 *mac, __u32 vlan)
 {
 	struct virtual_mac_key key = { .vlan = vlan };
-	const struct virtual_mac_lease *lease;
 
 	*(__u32 *)key.mac = *(__u32 *)mac;
 	*(__u16 *)(key.mac + 4) = *(__u16 *)(mac + 4);
-	lease = bpf_map_lookup_elem(&virtual_macs, &key);
-	return lease && lease->expires_ns > now_ns ? lease : 0;
+	return bpf_map_lookup_elem(&virtual_macs, &key);
 }
 
 static __always_inline __u64 read_clock_ns(void)
@@ -65,8 +63,8 @@ static __always_inline void accept_virtual_mac(hook_context *ctx, const struct p
 	tag = stripped_vlan_tag(ctx);
 	if (!tag.protocol && header.tag.protocol == bpf_htons(ETH_P_8021Q))
 		tag = header.tag;
-	lease = find_virtual_mac(header.destination, bpf_ntohs(tag.tci) & VLAN_ID_MASK, read_clock_ns());
-	if (lease) {
+	lease = find_virtual_mac(header.destination, bpf_ntohs(tag.tci) & VLAN_ID_MASK);
+	if (lease && lease->expires_ns > read_clock_ns()) {
 		__builtin_memcpy(header.destination, lease->own_mac, ETH_ALEN);
 		address_to_host(ctx, header.destination);
 	}
