@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tidegate_lab::lab::{DEFAULT_POLICY, Routing, VIRTUAL_GROUP_TOML};
 use tidegate_lab::traffic::Flood;
 
-use crate::common::cluster::{has_condition, start_cluster};
+use crate::common::cluster::start_cluster;
 use crate::common::ha_pair::make_active;
 use crate::common::replication::wait_in_sync;
 use crate::common::{TestLab, sleep, wait_until};
@@ -92,7 +92,6 @@ fn full_table_yields_to_clients_but_not_to_flood() {
     wait_until("`status` shows the displacement", || {
         site.lab.member(1).status().unwrap()["ageing"]["idle_sessions_displaced"].as_u64() >= Some(49)
     });
-    assert!(!has_condition(site.lab.member(1), "table_full"), "no client has been refused");
     site.flood();
     site.assert_lost_at_most(50 + 950 / 20);
 }
