@@ -6,6 +6,7 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::io;
 use std::net::UdpSocket;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -433,6 +434,26 @@ pub(crate) enum ProgramKind {
     Tc,
 }
 
+/// Calls `load` again while it fails with `EAGAIN`, up to 100 times. The verifier gives up with that error when
+/// any signal arrives, such as the `SIGCHLD` of a command that another thread has run.
+pub(crate) fn load_despite_signals<T, E: Error + 'static>(
+    mut load: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    let is_interruption = |error: &E| {
+        std::iter::successors(Some::<&(dyn Error + 'static)>(error), |error| (*error).source())
+            .filter_map(|error| error.downcast_ref::<io::Error>())
+            .any(|error| error.raw_os_error() == Some(libc::EAGAIN))
+    };
+    let mut result = load();
+    for _ in 0..100 {
+        if !result.as_ref().is_err_and(is_interruption) {
+            break;
+        }
+        result = load();
+    }
+    result
+}
+
 /// Loads a program (`BPF_PROG_LOAD`) with the licence "GPL".
 pub(crate) fn load_program(name: &str, instructions: &[bpf_insn], kind: ProgramKind) -> io::Result<OwnedFd> {
     /// The fields of `union bpf_attr` for `BPF_PROG_LOAD`, up to the last one used.
@@ -482,7 +503,7 @@ pub(crate) fn load_program(name: &str, instructions: &[bpf_insn], kind: ProgramK
         };
         if fd < 0 { Err(io::Error::last_os_error()) } else { Ok(fd) }
     };
-    let fd = match try_load(&mut attr) {
+    let fd = match load_despite_signals(|| try_load(&mut attr)) {
         Ok(fd) => fd,
         Err(error) => {
             // Load again with the verifier log, whose last lines explain the rejection. Logging is too slow

@@ -504,3 +504,29 @@ fn virtual_mac_is_accepted_during_its_lease() {
         assert_eq!(is_readdressed, expected, "{vlan} {accepted_until:?}");
     }
 }
+
+// The verifier gives up when a signal arrives.
+#[root_test]
+fn programs_load_while_signals_arrive() {
+    extern "C" fn do_nothing(_: libc::c_int) {}
+    // SAFETY: the handler touches no state.
+    unsafe { libc::signal(libc::SIGURG, do_nothing as *const () as libc::sighandler_t) };
+    // SAFETY: the call has no preconditions.
+    let loading_thread = unsafe { libc::pthread_self() };
+    let maps = FastPathMaps::create(64, 1, [5, 6]).unwrap();
+    for _ in 0..3 {
+        std::thread::scope(|scope| {
+            let sender = scope.spawn(|| {
+                for _ in 0..100 {
+                    // SAFETY: the loading thread outlives this scope.
+                    unsafe { libc::pthread_kill(loading_thread, libc::SIGURG) };
+                    std::thread::sleep(Duration::from_millis(3));
+                }
+            });
+            while !sender.is_finished() {
+                let program = XdpProgram::load_with_fastpath(None, LOCAL_MAC, &maps);
+                assert_eq!(program.err().map(|error| error.to_string()), None);
+            }
+        });
+    }
+}

@@ -92,7 +92,7 @@ fn load_program<'a>(programs: &'a mut Ebpf, name: &str) -> io::Result<&'a mut Xd
         .ok_or_else(missing_bpf_object_error)?
         .try_into()
         .map_err(io::Error::other)?;
-    program.load().map_err(io::Error::other)?;
+    sys::load_despite_signals(|| program.load()).map_err(io::Error::other)?;
     Ok(program)
 }
 

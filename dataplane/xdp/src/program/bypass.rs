@@ -38,7 +38,7 @@ impl XdpProgram {
             .ok_or_else(missing_program_error)?
             .try_into()
             .map_err(|e| to_load_error(&e))?;
-        filter.load().map_err(|e| to_load_error(&e))?;
+        sys::load_despite_signals(|| filter.load()).map_err(|e| to_load_error(&e))?;
         for protocol in protocols {
             let socket: OwnedFd = sys::open_packet_socket().map_err(socket_error)?;
             filter.attach(&socket).map_err(|e| to_load_error(&e))?;

@@ -388,7 +388,7 @@ fn load_into_kernel(bpf: &mut Ebpf) -> Result<(), PortError> {
         })?
         .try_into()
         .map_err(|e: aya::programs::ProgramError| to_load_error(&e))?;
-    program.load().map_err(|e| to_load_error(&e))
+    sys::load_despite_signals(|| program.load()).map_err(|e| to_load_error(&e))
 }
 
 fn missing_map_error(name: &str) -> PortError {
