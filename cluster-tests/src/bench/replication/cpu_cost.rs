@@ -4,7 +4,7 @@
 //! Each implementation has a pair that replicates and a pair that does not (Tidegate: two standalone nodes;
 //! baseline: no conntrackd). All four pairs receive the same load. The cost per session is the additional CPU
 //! time of a node's threads divided by the number of sessions. What each pair uses without traffic in the same
-//! round is subtracted first, because it does not grow with the load. [`idle_cpu`] reports that fixed cost.
+//! round is subtracted first, because it does not grow with the load. `idle_cpu` reports that fixed cost.
 //!
 //! A node on a saturated CPU postpones work until after the measurement, so the benchmark reports that
 //! condition instead of a result. Quick runs skip this check, because they may run on a busy machine.
