@@ -8,7 +8,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tidegate_lab::lab::{DEFAULT_POLICY, Routing, VIRTUAL_GROUP_TOML};
 use tidegate_lab::traffic::Flood;
 
-use crate::common::cluster::start_cluster;
+use crate::common::cluster::{has_condition, start_cluster};
 use crate::common::ha_pair::make_active;
 use crate::common::replication::wait_in_sync;
 use crate::common::{TestLab, sleep, wait_until};
@@ -26,7 +26,7 @@ struct IdleSite {
 }
 
 impl IdleSite {
-    fn start(name: &str, connections: usize) -> IdleSite {
+    fn start(name: &str, connections: usize, limits: &str) -> IdleSite {
         let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max).unwrap();
         let example = GUIDE.split("```").find_map(|it| it.strip_prefix("toml\n[aging]")).unwrap();
@@ -34,7 +34,7 @@ impl IdleSite {
         let example = example.replace("\"50%\"", "\"1%\"").replace("half_open_percent", "#");
         let lab = start_cluster(name, 2, true, |spec| {
             (spec.routing, spec.capacity, spec.workers) = (Routing::Virtual, 1_000, Some(1));
-            spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}\n[aging]{example}"));
+            spec.policy = Some(format!("{DEFAULT_POLICY}{VIRTUAL_GROUP_TOML}\n[aging]{example}{limits}"));
         });
         wait_in_sync(&lab);
         make_active(&lab, 1);
@@ -53,6 +53,12 @@ impl IdleSite {
     fn connect(&self, count: usize) -> Vec<[TcpStream; 2]> {
         let connect = |n| self.clients.connect(1 + (n % 200) as u8, self.lab.server_v4(PORT)).unwrap();
         (0..count).map(|n| [connect(n), self.listener.accept().unwrap().0]).collect()
+    }
+
+    fn wait_displaced(&self, count: u64) {
+        wait_until("`status` shows the displacement", || {
+            self.lab.member(1).status().unwrap()["ageing"]["idle_sessions_displaced"].as_u64() >= Some(count)
+        });
     }
 
     fn flood(&self) {
@@ -80,18 +86,30 @@ impl IdleSite {
 
 #[lab_test]
 fn flood_ends_no_connection_in_half_full_table() {
-    let mut site = IdleSite::start("idlehalf", 500);
+    let mut site = IdleSite::start("idlehalf", 500, "");
     site.flood();
     site.assert_lost_at_most(0);
 }
 
 #[lab_test]
 fn full_table_yields_to_clients_but_not_to_flood() {
-    let mut site = IdleSite::start("idlefull", 950);
+    let mut site = IdleSite::start("idlefull", 950, "");
     let _newer = site.connect(50);
-    wait_until("`status` shows the displacement", || {
-        site.lab.member(1).status().unwrap()["ageing"]["idle_sessions_displaced"].as_u64() >= Some(49)
-    });
+    site.wait_displaced(49);
     site.flood();
     site.assert_lost_at_most(50 + 950 / 20);
+}
+
+// Fair share would stop the only server's sessions before the table is full.
+#[lab_test]
+fn full_table_is_reported_only_while_clients_are_refused() {
+    let site = IdleSite::start("idlestatus", 950, "fair_share = false\n");
+    let _newer = site.connect(50);
+    site.wait_displaced(20);
+    assert!(!has_condition(site.lab.member(1), "table_full"), "no client has been refused");
+
+    let greedy = (0..120).map_while(|_| site.clients.connect(201, site.lab.server_v4(PORT)).ok());
+    let greedy = greedy.collect::<Vec<_>>();
+    assert!(greedy.len() < 120, "a host with a tenth of the table must be refused");
+    wait_until("`status` reports the full table", || has_condition(site.lab.member(1), "table_full"));
 }

@@ -108,8 +108,10 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
                 .map(Condition::VirtualServiceDown),
         );
     }
-    if metrics.engine_metrics_by_worker().any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full)
-    {
+    let is_full = metrics
+        .engine_metrics_by_worker()
+        .any(|(_, engine)| engine.table_summary.is_unreserved_capacity_full);
+    if is_full && !is_making_room(node, limit_episodes) {
         conditions.push(Condition::TableFull);
     }
     conditions.extend(limit_episodes.iter().map(|episode| match episode.action {
@@ -128,6 +130,13 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
     }));
     let failed_members = forwarding.bond_members.values().filter(|it| !(it.is_mii_up && it.link.oper_up));
     conditions.extend(failed_members.map(|it| Condition::BondMemberDown { interface: it.link.name.clone() }));
+}
+
+/// Returns true while new flows may displace idle sessions, and none is refused. The table then stays full.
+fn is_making_room(node: &Node, episodes: &[api::LimitEpisode]) -> bool {
+    node.core.policy.active_policy().is_some_and(|it| it.policy.aging().displace_idle.is_some())
+        && node.ageing.status().aggressive
+        && episodes.iter().all(|it| it.action != api::LimitAction::Refused)
 }
 
 /// Returns notices about the interfaces, routes, policy and kernel settings.
