@@ -505,7 +505,7 @@ fn virtual_mac_is_accepted_during_its_lease() {
     }
 }
 
-// The verifier gives up when a signal arrives.
+// On kernels such as Linux 6.1, the verifier gives up when a signal arrives.
 #[root_test]
 fn programs_load_while_signals_arrive() {
     extern "C" fn do_nothing(_: libc::c_int) {}
@@ -514,19 +514,20 @@ fn programs_load_while_signals_arrive() {
     // SAFETY: the call has no preconditions.
     let loading_thread = unsafe { libc::pthread_self() };
     let maps = FastPathMaps::create(64, 1, [5, 6]).unwrap();
-    for _ in 0..3 {
-        std::thread::scope(|scope| {
-            let sender = scope.spawn(|| {
-                for _ in 0..100 {
-                    // SAFETY: the loading thread outlives this scope.
-                    unsafe { libc::pthread_kill(loading_thread, libc::SIGURG) };
-                    std::thread::sleep(Duration::from_millis(3));
-                }
-            });
-            while !sender.is_finished() {
-                let program = XdpProgram::load_with_fastpath(None, LOCAL_MAC, &maps);
-                assert_eq!(program.err().map(|error| error.to_string()), None);
+    let load = || XdpProgram::load_with_fastpath(None, LOCAL_MAC, &maps).map(drop);
+    let began = Instant::now();
+    load().unwrap();
+    let interval = began.elapsed() / 50;
+    std::thread::scope(|scope| {
+        let sender = scope.spawn(|| {
+            for _ in 0..100 {
+                // SAFETY: the loading thread outlives this scope.
+                unsafe { libc::pthread_kill(loading_thread, libc::SIGURG) };
+                std::thread::sleep(interval);
             }
         });
-    }
+        while !sender.is_finished() {
+            load().unwrap();
+        }
+    });
 }
