@@ -43,8 +43,10 @@ fn fastpath_packets(lab: &TestLab, node: u32) -> f64 {
 
 /// Checks the fast path, pings, a virtual service, and a login to the node's address on the other network.
 fn assert_gateway_works(lab: &TestLab, node: u32) {
-    let target = fastpath_packets(lab, node) + 200.0;
-    wait_until(&format!("node{node} uses the fast path"), || fastpath_packets(lab, node) > target);
+    if lab.spec().no_fastpath_reason.is_none() {
+        let target = fastpath_packets(lab, node) + 200.0;
+        wait_until(&format!("node{node} uses the fast path"), || fastpath_packets(lab, node) > target);
+    }
     let own_address = lab.plan().links[1].node_ipv4(node).to_string();
     for address in [GATEWAYS[0], GATEWAYS[1], &own_address] {
         wait_until(&format!("{address} answers pings"), || ping_once(&lab.client(), &[address]));
