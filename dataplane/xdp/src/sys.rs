@@ -382,17 +382,53 @@ pub(crate) fn set_sched_idle() -> io::Result<()> {
 
 /// Returns true if the kernel accepts XDP programs for multi-buffer frames (Linux 5.18). Probes only once.
 pub(crate) fn kernel_supports_xdp_frags() -> bool {
-    const BPF_MOV64_IMM: u8 = 0xb7;
-    const BPF_EXIT: u8 = 0x95;
     static IS_SUPPORTED: OnceLock<bool> = OnceLock::new();
     *IS_SUPPORTED.get_or_init(|| {
-        // SAFETY: `bpf_insn` consists of integers, so all-zero bytes are a valid value.
-        let mut return_zero: [bpf_insn; 2] = unsafe { std::mem::zeroed() };
-        (return_zero[0].code, return_zero[1].code) = (BPF_MOV64_IMM, BPF_EXIT);
         // An unknown flag causes `EINVAL`. Other errors, such as missing permissions, say nothing about it.
-        !load_program("tidegate_probe", &return_zero, ProgramKind::Xdp { ifindex: None, has_frags: true })
-            .is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
+        !load_program(
+            "tidegate_probe",
+            &program_returning(0),
+            ProgramKind::Xdp { ifindex: None, has_frags: true },
+        )
+        .is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
     })
+}
+
+/// Returns an instruction whose registers and offset are 0.
+pub(crate) fn bpf_instruction(code: u8, imm: i32) -> bpf_insn {
+    // SAFETY: `bpf_insn` consists of integers, so all-zero bytes are a valid value.
+    bpf_insn { code, imm, ..unsafe { std::mem::zeroed() } }
+}
+
+/// Returns the shortest valid program.
+pub(crate) fn program_returning(value: i32) -> [bpf_insn; 2] {
+    const BPF_MOV64_IMM: u8 = 0xb7;
+    const BPF_EXIT: u8 = 0x95;
+    [bpf_instruction(BPF_MOV64_IMM, value), bpf_instruction(BPF_EXIT, 0)]
+}
+
+/// Returns the number of instructions in a loaded program, after the kernel's rewrites.
+pub(crate) fn translated_len(program: BorrowedFd<'_>) -> io::Result<usize> {
+    const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
+    /// The fields of `union bpf_attr` for that command.
+    #[repr(C)]
+    struct InfoAttr {
+        fd: RawFd,
+        info_len: u32,
+        info: u64,
+    }
+    // The start of `struct bpf_prog_info`, which ends with `xlated_prog_len`.
+    let mut info: [u32; 6] = [0; 6];
+    let mut attr = InfoAttr {
+        fd: program.as_raw_fd(),
+        info_len: size_of_val(&info) as u32,
+        info: info.as_mut_ptr() as u64,
+    };
+    // SAFETY: `attr` has the layout that the kernel expects. The kernel writes `attr.info_len`, and at most that
+    // many bytes to `info`, whose fields include no pointer.
+    let ret =
+        unsafe { libc::syscall(libc::SYS_bpf, BPF_OBJ_GET_INFO_BY_FD, &raw mut attr, size_of::<InfoAttr>()) };
+    if ret == 0 { Ok(info[5] as usize / size_of::<bpf_insn>()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Attaches a program before all others at a tcx hook (Linux 6.6). It stays there when the process exits.

@@ -193,11 +193,11 @@ impl<P: PacketPipeline> PortManager<P> {
         }
         let lower: u32 = info.vlan.map_or(info.ifindex, |vlan| vlan.parent_ifindex);
         let bond_reason: Option<TcModeReason> = table.tc_bonds.get(&lower).map(|bond| bond.reason.clone());
-        let request = HookRequest {
-            tc_reason: bond_reason.or_else(|| table.reason_for_tc_mode(info, info.ifindex)),
-            must_be_native: self.settings.forced_xdp_ports.contains(port),
-        };
-        self.open_device(table, info, request)
+        let tc_reason: Option<TcModeReason> =
+            bond_reason.or_else(|| table.reason_for_tc_mode(info, info.ifindex));
+        let must_be_native: bool = self.settings.forced_xdp_ports.contains(port)
+            && !tc_reason.as_ref().is_some_and(|reason| reason.overrides_hook);
+        self.open_device(table, info, HookRequest { tc_reason, must_be_native })
     }
 
     /// Fails if any ancestor of a VLAN interface is an open device. As a separate device, the VLAN interface

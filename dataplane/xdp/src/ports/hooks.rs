@@ -45,10 +45,12 @@ impl PortTable {
         }
         let assume_veth_redirect: bool =
             self.fastpath_ports.maps.as_ref().is_ok_and(|it| it.assume_veth_accepts_redirect);
-        program::native_mode_blocker(device).or_else(|| {
-            program::tc_mode_advantage(device, assume_veth_redirect)
-                .filter(|_| !self.has_any_port(served, self.settings.forced_xdp_ports))
-        })
+        program::native_mode_blocker(device)
+            .or_else(|| {
+                program::tc_mode_advantage(device, assume_veth_redirect)
+                    .filter(|_| !self.has_any_port(served, self.settings.forced_xdp_ports))
+            })
+            .or_else(|| program::kernel_crash_risk(device))
     }
 
     /// Fails if the port must use native XDP, and the device with this ifindex is in TC mode.
@@ -56,7 +58,10 @@ impl PortTable {
         let device =
             self.devices_by_ifindex.get(&ifindex).filter(|_| self.settings.forced_xdp_ports.contains(port));
         device
-            .and_then(|it| Some(native_unavailable(&it.info, it.program.tc_mode_reason()?)))
+            .and_then(|it| {
+                let reason: &TcModeReason = it.program.tc_mode_reason()?;
+                (!reason.overrides_hook).then(|| native_unavailable(&it.info, reason))
+            })
             .map_or(Ok(()), Err)
     }
 

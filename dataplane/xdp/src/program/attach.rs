@@ -2,6 +2,7 @@
 //! for itself.
 
 use super::config::ProgramConfig;
+use super::device_bound::UnsafeBinding;
 use super::mode::{self, TcModeReason};
 use super::variant::{self, BuildVariant};
 use super::vlan_tags::{self, VlanTagLocation};
@@ -100,6 +101,8 @@ impl XdpProgram {
                     (self.build_variant, self.program_variant_fd) = (build, Some(fd));
                     return Ok(());
                 }
+                // A simpler build would lack the fast path, or would mistake tagged frames for untagged ones.
+                Err(error) if UnsafeBinding::in_error(&error).is_some() => return Err(error.into()),
                 Err(error) => {
                     tracing::debug!(
                         device = device.name,

@@ -17,6 +17,7 @@ mod attach;
 mod bypass;
 mod config;
 mod detach;
+mod device_bound;
 pub(crate) mod fastpath;
 mod mode;
 mod tc_mode;
@@ -28,7 +29,7 @@ pub use addresses::VlanAddress;
 pub use detach::detach;
 pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces, detach_tc, detach_xdp};
 pub use mode::{Hook, SERVICE_LINK_ALIAS};
-pub(crate) use mode::{TcModeReason, native_mode_blocker, tc_mode_advantage};
+pub(crate) use mode::{TcModeReason, kernel_crash_risk, native_mode_blocker, tc_mode_advantage};
 pub use virtual_macs::{VirtualMacEntries, VirtualMacEntry};
 
 use crate::error::PortError;

@@ -1,5 +1,7 @@
 //! The properties of an interface that decide between native XDP and TC mode.
 
+use super::device_bound::{self, UnsafeBinding};
+use super::variant;
 use crate::netlink::{self, NetlinkError};
 use crate::port::InterfaceInfo;
 use crate::tc::TcHook;
@@ -36,17 +38,19 @@ pub(crate) struct TcModeReason {
     pub(crate) is_permanent: bool,
     /// True if native XDP would be the better mode, so that the operator should learn the reason.
     pub(crate) is_fallback: bool,
+    /// True if a port with `hook = "xdp"` uses TC mode too, instead of staying closed.
+    pub(crate) overrides_hook: bool,
 }
 
 impl TcModeReason {
     /// Creates a reason that a change of the interface's settings, such as its MTU, may remove.
     pub(crate) fn temporary(text: impl Into<String>) -> TcModeReason {
-        TcModeReason { text: text.into(), is_permanent: false, is_fallback: true }
+        TcModeReason { text: text.into(), is_permanent: false, is_fallback: true, overrides_hook: false }
     }
 
     /// Returns a reason that lasts as long as the interface.
     pub(crate) fn permanent(text: impl Into<String>) -> TcModeReason {
-        TcModeReason { text: text.into(), is_permanent: true, is_fallback: true }
+        TcModeReason { is_permanent: true, ..TcModeReason::temporary(text) }
     }
 
     /// Returns a lasting reason for which TC mode is the best or the requested one.
@@ -95,6 +99,18 @@ pub(crate) fn native_mode_blocker(device: &InterfaceInfo) -> Option<TcModeReason
     }
 }
 
+/// Returns a reason for a veth on which native XDP would work, but could crash the kernel later. Only the program
+/// of a veth is bound to its interface, in order to read VLAN tags.
+pub(crate) fn kernel_crash_risk(device: &InterfaceInfo) -> Option<TcModeReason> {
+    let is_at_risk: bool = device.link_kind.as_deref() == Some("veth")
+        && variant::kernel_has_vlan_kfunc()
+        && device_bound::is_blinding_unsafe();
+    is_at_risk.then(|| TcModeReason {
+        overrides_hook: true,
+        ..TcModeReason::permanent(UnsafeBinding::Blinded.to_string())
+    })
+}
+
 /// Returns true if TC mode may work after native mode failed with this error.
 pub(super) fn allows_tc_fallback(error: &io::Error) -> bool {
     use libc::{EACCES, EBUSY, EEXIST, ENODEV, ENOMEM, EPERM};
@@ -103,6 +119,9 @@ pub(super) fn allows_tc_fallback(error: &io::Error) -> bool {
 
 /// Explains why the driver refused native mode, with the driver's own message if it gave one.
 pub(super) fn explain_native_failure(device: &InterfaceInfo, netlink_error: &NetlinkError) -> TcModeReason {
+    if let Some(reason) = UnsafeBinding::in_error(&netlink_error.error) {
+        return TcModeReason::permanent(reason.to_string());
+    }
     let name: &str = &device.name;
     let is_veth: bool = device.link_kind.as_deref() == Some("veth");
     match (netlink_error.error.raw_os_error(), netlink_error.ext_ack_message.as_deref()) {

@@ -7,7 +7,7 @@
 //! with the programs on other interfaces. aya supports none of this, so this module parses the objects with
 //! `aya_obj` and loads them with a direct `bpf` system call.
 
-use super::BPF_OBJECT;
+use super::{BPF_OBJECT, device_bound};
 use crate::fastpath::FASTPATH_OBJECT;
 use crate::sys::{self, ProgramKind};
 use aya::Btf;
@@ -40,12 +40,14 @@ pub(super) struct BuildVariant {
     pub(super) has_frags: bool,
 }
 
-/// Returns the BTF id of the VLAN tag kfunc, or `None` if the kernel does not have it. The lookup is slow, so
-/// the result is cached.
+/// Returns the BTF id of a kernel function, or `None` if the kernel does not have it. The lookup is slow.
+pub(super) fn kernel_function_id(name: &str) -> Option<u32> {
+    Btf::from_sys_fs().ok()?.id_by_type_name_kind(name, BtfKind::Func).ok()
+}
+
 fn vlan_kfunc_btf_id() -> Option<u32> {
     static VLAN_KFUNC_BTF_ID: OnceLock<Option<u32>> = OnceLock::new();
-    *VLAN_KFUNC_BTF_ID
-        .get_or_init(|| Btf::from_sys_fs().ok()?.id_by_type_name_kind(VLAN_TAG_KFUNC, BtfKind::Func).ok())
+    *VLAN_KFUNC_BTF_ID.get_or_init(|| kernel_function_id(VLAN_TAG_KFUNC))
 }
 
 /// Returns true if this kernel lets an XDP program read the VLAN tag from frame metadata.
@@ -96,6 +98,7 @@ pub(super) fn load_with_maps<'p>(
             instruction.set_src_reg(BPF_PSEUDO_KFUNC_CALL);
             instruction.imm = kfunc_id as i32;
         }
+        return device_bound::load(name, &program.instructions, kind);
     }
     sys::load_program(name, &program.instructions, kind)
 }
