@@ -36,7 +36,7 @@ namespace() { on "$1" tidegate --control "$dir/$1/socket" namespace "$2" "$dir/$
 await() { # WHAT COMMAND...
   local end=$((SECONDS + ${AWAIT_S:-90}))
   until "${@:2}" >"$dir/await.log" 2>&1; do
-    [ $SECONDS -lt $end ] || fail "timed out: $1"
+    [ $SECONDS -lt $end ] || { tidegate-lab stacks >&2 || true; fail "timed out: $1"; }
     sleep 0.2
   done
 }

@@ -64,6 +64,9 @@ enum LabCommand {
     /// Wait for the end of standard input, and print the longest machine stall until then, in milliseconds.
     #[command(hide = true)]
     LongestStall,
+    /// Print the state and the kernel stack of the threads of all labs.
+    #[command(hide = true)]
+    Stacks,
     /// Print the names of the labs that are up.
     List,
     /// Forward between two interfaces with `afxdp` alone, as a baseline for benchmarks.
@@ -305,6 +308,7 @@ fn main() -> ExitCode {
             drop(std::io::copy(&mut std::io::stdin(), &mut std::io::sink()));
             print_line(&monitor.longest().as_millis().to_string())
         }
+        LabCommand::Stacks => print_line(&tidegate_lab::sys::describe_kernel_stacks()),
         LabCommand::List => lab::list().iter().try_for_each(|name| print_line(name)),
     };
     match result {

@@ -13,7 +13,7 @@ use nix::sys::signal::Signal;
 
 use super::plan::{METRICS_LISTEN, NodePlan};
 use crate::LabError;
-use crate::sys::{Netns, ProcessId, StopFlag, read_file, write_file};
+use crate::sys::{Netns, ProcessId, StopFlag, describe_kernel_stacks, read_file, write_file};
 
 /// The readiness timeout, in seconds. Mapping a table of 50 million sessions takes a while.
 const READY_TIMEOUT_S: u64 = 60;
@@ -98,6 +98,7 @@ impl Daemon {
                 Err(error) => error.to_string(),
             };
             if start.elapsed().as_secs() >= READY_TIMEOUT_S {
+                eprintln!("{}", describe_kernel_stacks());
                 let (node, log_tail) = (self.node.name.clone(), self.log_tail());
                 return Err(LabError::NotReady { node, waited_s: READY_TIMEOUT_S, last_response, log_tail });
             }

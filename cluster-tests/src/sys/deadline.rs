@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::LabError;
-use crate::sys::StopFlag;
+use crate::sys::{StopFlag, describe_kernel_stacks};
 
 /// Default timeout, long enough for a busy machine. TCP backoff alone can delay a retransmission by up to
 /// twice the length of an outage.
@@ -39,6 +39,7 @@ impl Deadline<'_> {
     ) -> Result<(), LabError> {
         while let Some(problem) = find_problem()? {
             if self.start.elapsed() >= self.timeout {
+                eprintln!("{}", describe_kernel_stacks());
                 return Err(check_failed(format!("{subject}, for {} s: {problem}", self.timeout.as_secs())));
             }
             self.stop.sleep(POLL_INTERVAL)?;

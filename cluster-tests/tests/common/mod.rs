@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use tidegate_lab::lab::{Forwarder, Lab, LabSpec};
-use tidegate_lab::sys::{Netns, StopFlag, find_binary};
+use tidegate_lab::sys::{Netns, StopFlag, describe_kernel_stacks, find_binary};
 use tidegate_lab::traffic::{ChurnSpec, EchoStreams, NumberedFlow, probe_udp_flows, snmp_value};
 
 use admission::Admission;
@@ -272,6 +272,7 @@ impl Drop for TestLab {
             return;
         }
         wait_if_interrupted();
+        eprintln!("{}", describe_kernel_stacks());
         for member in self.members().filter(|member| member.pid().is_some()) {
             eprintln!("--- the log of {} ends with:\n{}\n---", member.name(), member.log_tail());
             if member.plan().ports.is_some()

@@ -194,3 +194,17 @@ fn interrupted_tests_leave_no_lab() {
     assert!(!dir.exists() && !std::path::Path::new(&daemon).exists());
     assert!(!std::path::Path::new(&format!("/run/netns/tg-{lab}-client")).exists());
 }
+
+/// Fails if the report for a stalled lab omits a frozen daemon, or does not say where it waits.
+#[lab_test]
+fn stall_report_shows_a_frozen_daemon() {
+    let mut lab = start_lab("stacks", |_| ());
+    lab.daemon().unwrap().process().signal(nix::sys::signal::Signal::SIGSTOP);
+    let thread = format!("tidegate {0}/{0} in {1}", lab.member(1).pid().unwrap(), lab.node().name());
+    crate::common::wait_until("the report shows the daemon", || {
+        let report = tidegate_lab::sys::describe_kernel_stacks();
+        let mut group = report.lines().skip_while(|line| !line.contains(&thread));
+        group.next().is_some_and(|line| line.starts_with("T (stopped)"))
+            && group.take_while(|line| line.starts_with('[')).any(|line| line.contains("signal"))
+    });
+}
