@@ -29,9 +29,19 @@ unpack() {
     )
 }
 
+# The libraries that differ between Debian 12 and 13.
+if grep -qs '^VERSION_CODENAME=bookworm$' /etc/os-release; then
+    routers="libssh-gcrypt-4 libyang2 libc-ares2"
+    radius=libpcre3
+    services="libevent-2.1-7 libpython3.11 liblog4cplus-2.0.5 libldap-2.5-0"
+else
+    routers="libssh-4 libyang3 libcares2 liblua5.3-0 libprotobuf-c1 libunwind8"
+    radius=
+    services="libevent-2.1-7t64 libpython3.13 liblog4cplus-2.0.5t64 libldap2 libhiredis1.1.0"
+fi
 unpack nfdump nfdump
-unpack routers bird2 libssh-gcrypt-4 frr frr-pythontools libyang2 libc-ares2 libjson-c5
-unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 libpcre3
-unpack services unbound libevent-2.1-7 libnghttp2-14 libprotobuf-c1 libpython3.11 chrony libedit2 \
-    kea-dhcp4-server kea-common liblog4cplus-2.0.5 libmariadb3 libpq5 libldap-2.5-0 libsasl2-2 libgssapi-krb5-2
+unpack routers bird2 frr frr-pythontools libjson-c5 $routers
+unpack radius freeradius freeradius-common libfreeradius3 libtalloc2 $radius
+unpack services unbound libnghttp2-14 libprotobuf-c1 chrony libedit2 \
+    kea-dhcp4-server kea-common libmariadb3 libpq5 libsasl2-2 libgssapi-krb5-2 $services
 unpack feeds fail2ban crowdsec tor-geoipdb

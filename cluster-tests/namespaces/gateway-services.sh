@@ -2,14 +2,14 @@
 # Runs the recipes of docs/operating/gateway-services.md in a pair. Needs root, `tidegate` in the PATH, and `make setup`.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")") page=gateway-services.md
-tools=$here/../../target/tools/services/root
+tools=$(readlink -f "$here/../../target/tools/services/root")
 libraries=$tools/usr/lib/$(uname -m)-linux-gnu
 # shellcheck source=cluster-tests/namespaces/plain.sh
 . "$here/plain.sh"
 
 start() { # MACHINE PROGRAM ARGUMENT...
-  spawn "$1" "$2-$1" env LD_LIBRARY_PATH="$libraries" KEA_{PIDFILE,LOCKFILE}_DIR="$dir/$1" \
-    KEA_LFC_EXECUTABLE="$tools/usr/sbin/kea-lfc" "$tools/usr/sbin/$2" "${@:3}"
+  spawn "$1" "$2-$1" env LD_LIBRARY_PATH="$libraries" KEA_{PIDFILE,LOCKFILE,DHCP_DATA}_DIR="$dir/$1" \
+    KEA_HOOKS_PATH="$libraries/kea/hooks" KEA_LFC_EXECUTABLE="$tools/usr/sbin/kea-lfc" "$tools/usr/sbin/$2" "${@:3}"
 }
 # MACHINE, with the configuration on stdin. The option -x keeps chrony away from the clock.
 start_chrony() {

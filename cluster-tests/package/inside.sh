@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the package's life cycle on Debian 12 with systemd: inside.sh PACKAGE. This script modifies the system, so
+# Tests the package's life cycle on Debian with systemd: inside.sh PACKAGE. This script modifies the system, so
 # test.sh runs it in a container. The client and the server are namespaces on opposite sides of the firewall.
 set -euo pipefail
 package=$1
@@ -120,8 +120,10 @@ for pair in a b; do
     systemctl start "tidegate-witness@$pair" || fail "the witness of pair $pair does not start"
 done
 for pair in a b; do
-    tidegate --control "/run/tidegate-witness-$pair/control.sock" status -o json | grep -q "\"witness-$pair\"" ||
-        fail "the witness of pair $pair does not answer"
+    # A witness that has not joined a cluster is degraded.
+    code=0
+    tidegate --control "/run/tidegate-witness-$pair/control.sock" status -o json >/tmp/said || code=$?
+    [ $code = 5 ] && grep -q "\"witness-$pair\"" /tmp/said || fail "the witness of pair $pair answers with $code: $(cat /tmp/said)"
 done
 systemctl stop 'tidegate-witness@*'
 [ -x /usr/lib/tidegate/apply-policy ] || fail "apply-policy is missing"

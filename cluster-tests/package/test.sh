@@ -1,14 +1,20 @@
 #!/usr/bin/env bash
-# Installs and tests a package in a fresh Debian 12 container with systemd: test.sh PACKAGE. The script needs root,
+# Installs and tests a package in a fresh Debian container with systemd: test.sh PACKAGE [SUITE]. The script needs root,
 # debootstrap and systemd-nspawn. The container has a private network and is deleted afterwards. Only the base system is
 # cached, in target/package-test.
 set -euo pipefail
 package=$(readlink -f "$1")
+suite=${2:-bookworm}
 here=$(dirname "$(readlink -f "$0")")
-work=${TIDEGATE_PACKAGE_TEST:-$here/../../target/package-test}
+work=${TIDEGATE_PACKAGE_TEST:-$here/../../target/package-test}/$suite
 name=tg-package-$$
 # Install the package's dependencies, the traffic tools, and the programs that a node must coexist with.
-packages=systemd,iproute2,iputils-ping,netcat-openbsd,libelf1,zlib1g,nftables
+case $suite in
+  bookworm) packages=libelf1 ;;
+  trixie) packages=libelf1t64 ;;
+  *) echo "there is no test for the suite $suite: use bookworm or trixie" >&2; exit 2 ;;
+esac
+packages+=,systemd,iproute2,iputils-ping,netcat-openbsd,zlib1g,nftables
 packages+=,dbus,libpam-systemd,openssl,rsyslog-gnutls,firewalld,netbase,dnsmasq-base,systemd-resolved,procps,busybox
 
 mkdir -p "$work"
@@ -28,10 +34,10 @@ trap 'exit 130' INT TERM
 # The name includes a checksum of the package list, so that a changed list rebuilds the base system.
 base=$work/base-$(cksum <<<"$packages" | cut -d " " -f 1)
 if [ ! -d "$base" ]; then
-  echo "building a Debian 12 base system in $base"
+  echo "building a Debian $suite base system in $base"
   rm -rf "$work"/base*
   mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' | grep -v security | head -n 1)
-  debootstrap --variant=minbase --include="$packages" bookworm "$work/base.new" $mirror >"$work/debootstrap.log" \
+  debootstrap --variant=minbase --include="$packages" "$suite" "$work/base.new" $mirror >"$work/debootstrap.log" \
     || { tail -n 20 "$work/debootstrap.log" >&2; exit 1; }
   # The tests start each service when they need it. resolvconf and openresolv conflict, so they are only downloaded
   # here.
