@@ -1,5 +1,5 @@
 # Each target installs or checks its prerequisites, so `make demo` and `make test` work from a clean clone on Debian 12
-# with Rust. For a user other than root, the targets use sudo where the kernel requires privileges (namespaces, AF_XDP),
+# or 13 with Rust. For a user other than root, the targets use sudo where the kernel requires privileges (namespaces, AF_XDP),
 # but never to compile.
 
 SHELL := /bin/bash
@@ -52,7 +52,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
-  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test bench lint rustdoc \
+  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test bench lint rustdoc \
   lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test \
   clear-test-times lab-programs test-programs test-parallel-rest test-serial-rest
 .DEFAULT_GOAL := help
@@ -122,14 +122,18 @@ test-browser: PACKAGES += chromium
 test-browser: setup-build ## test the HTML drill report in Chromium
 	$(TEST) --test report_in_a_browser -- --ignored
 
+SUITE ?= bookworm
+test-deb: VERSION = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 test-deb: PACKAGES += debootstrap systemd-container
-test-deb: setup-build deb ## install, run, remove and purge the package in a systemd container
-	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_*.deb
+test-deb: setup-build deb ## install, run, remove and purge the package in a systemd container of SUITE=bookworm (Debian 12) or trixie (Debian 13)
+	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_$(VERSION)-*.deb $(SUITE)
 
+# Release 0.9.0 can crash Linux 6.8 and later with native XDP on a veth, unless the kernel has this function.
+KERNEL_IS_SAFE = $(shell printf '6.8\n%s\n' "$$(uname -r)" | sort -CV && ! grep -qw bpf_prog_dev_bound_moved /proc/kallsyms || echo yes)
 upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
 	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
 	$(CHECK_SELECTION) $@
-	TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored two_releases::
+	$(if $(KERNEL_IS_SAFE),,TIDEGATE_TC=1) TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored two_releases::
 
 compose-test: quick-build ## start the Compose cluster, and run its tour from the manual
 	deploy/compose/test.sh
@@ -171,10 +175,14 @@ soak: build test-all test-browser ## run the long version of every test on the r
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric
 	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
 
+vm-test vm-smoke-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
+vm-smoke-test: setup-build build ## run a pair with each hook on the kernels of Debian 12, Debian 13 and the newest backport, under QEMU
+	$(SUDO) env TIDEGATE_PREVIOUS="$(TIDEGATE_PREVIOUS)" cluster-tests/vm/test.sh smoke
+
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.
-vm-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils openvpn
-vm-test: setup-build build ## test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU from bookworm-backports (about an hour)
+vm-test: PACKAGES += openvpn
+vm-test: setup-build build ## run `make vm-smoke-test`, and test NIC drivers, VLANs, bonds, a kernel WireGuard peer, service namespaces and the XDP fast path on Debian's kernels, under QEMU (about an hour)
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip linux_6_3::

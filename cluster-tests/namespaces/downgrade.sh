@@ -23,6 +23,7 @@ follow() { # HEADING
 }
 runs() { [ "/proc/${daemon[fw1]}/exe" -ef "$1" ]; }
 has_tc_program() { on fw1 "$here/tc-programs.sh" eth1 >/dev/null; }
+uses_tc() { [ "${TIDEGATE_TC:-0}" != 0 ]; }
 upgrade() { # HEADING
   echo 'hook = "tc"' >>"$dir/fw1/node.toml"
   follow "$1"
@@ -33,12 +34,15 @@ downgrade() { # HEADING
   sed -i /^hook/d "$dir/fw1/node.toml"
   follow "$1"
   runs "$old"
-  not has_tc_program
+  uses_tc || not has_tc_program
 }
 
 apt --allow-downgrades
 write_policy </dev/null
 wire
+if uses_tc; then
+  for link in $(on switch ip -brief link show type veth | cut -d @ -f 1); do on switch ethtool -K "$link" gro off; done
+fi
 spawn net server python3 "$here/streams.py" serve
 # The older CLI may lack options that these functions use.
 tg() { "$new" --control "$dir/$1/socket" "${@:2}"; }

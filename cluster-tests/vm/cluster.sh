@@ -109,11 +109,15 @@ fail_over() {
   expect "fw-$survivor takes over from fw-$killed" soon is_active $survivor
   expect "the transfer survives" transfer_continues
 }
-# Checks that the pair has recovered, prints diagnostics if any check has failed, and stops all processes.
+# Checks that the pair has recovered, and stops it.
 stop_pair() {
-  local n host
   [ $failed = 1 ] || expect "the pair has recovered" soon is_in_sync
   check_logs
+  stop_processes
+}
+# Prints diagnostics if any check has failed, and stops all processes.
+stop_processes() {
+  local n host
   if [ $failed = 1 ]; then
     for n in 1 2; do at $n drops --nonzero; at $n session list -o wide; cat /run/node$n.log; done
     for host in left right; do ip -n $host neighbour; done

@@ -127,8 +127,7 @@ is_stable() {
   sleep 5
   [ "$(state)" = "$before" ]
 }
-# Fails the test if the node ever raised a forwarding alarm, or the kernel logged a driver fault.
+# Fails the test if the node ever raised a forwarding alarm.
 check_logs() {
   expect "no false alarm" has_no 'is not forwarding:|has no packet buffers' cat /run/node*.log
-  expect "no kernel warning" has_no 'WARNING: (CPU|.* at )|BUG:|transmit queue .* timed out|TX timeout|Unit Hang' dmesg
 }

@@ -28,16 +28,17 @@ prepare_qemu() {
     -t bookworm-backports qemu-system-x86
 }
 
-# Builds the root file system, $cache/root.img.
+# Builds the root file system, $cache/root.img. It has this machine's Debian release, so that it runs this machine's binaries.
 prepare_root() {
-  local packages=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3
+  local suite packages=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3
   packages+=,nftables,ppp,pppoe,charon-systemd,strongswan-swanctl,libstrongswan-standard-plugins
   [ "$(cat "$cache/root.packages" 2>/dev/null)" != $packages ] || return 0
   say "building the Debian root file system"
-  use_suites bookworm
+  suite=$(. /etc/os-release && echo "$VERSION_CODENAME")
+  use_suites "$suite"
   rm -rf "$cache/root"
   debootstrap --variant=minbase --include=$packages \
-    bookworm "$cache/root" "$mirror" >"$cache/debootstrap.log" 2>&1 || { tail -5 "$cache/debootstrap.log" >&2; exit 1; }
+    "$suite" "$cache/root" "$mirror" >"$cache/debootstrap.log" 2>&1 || { tail -5 "$cache/debootstrap.log" >&2; exit 1; }
   mkdir -p "$cache/root/payload" "$cache/root/lib/modules"
   rm -rf "$cache"/root/var/{cache/apt,lib/apt/lists}/*
   mkfs.ext4 -q -F -d "$cache/root" "$cache/root.img.new" 1G >/dev/null
@@ -53,8 +54,9 @@ prepare_kernel() {
   case $1 in
     stock) suite=bookworm ;;
     backports) suite=bookworm-backports ;;
+    trixie) suite=trixie ;;
     latest) suite=trixie-backports ;;
-    *) say "there is no kernel $1: use stock, backports or latest"; exit 2 ;;
+    *) say "there is no kernel $1: use stock, backports, trixie or latest"; exit 2 ;;
   esac
   rm -rf "$kernel"
   mkdir -p "$kernel"/{tree,first/{bin,modules,root,proc,dev},lib/modules}

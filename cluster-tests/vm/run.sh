@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Runs a script as root in an emulated Debian 12 machine, to test kernels and NIC drivers that this machine does not have.
+# Runs a script as root in an emulated Debian machine, to test kernels and NIC drivers that this machine does not have.
 #
 #   run.sh KERNEL SCRIPT [ARGUMENT...]
 #
-# KERNEL is `stock` (bookworm), `backports` (bookworm-backports) or `latest` (trixie-backports). The script finds `tidegate` and
-# `tidegate-lab` of target/release in its PATH. Its output is shown, and its exit code is returned.
+# KERNEL is `stock` (Debian 12), `backports` (bookworm-backports), `trixie` (Debian 13) or `latest` (trixie-backports). The
+# script finds `tidegate` and `tidegate-lab` of target/release in its PATH, or the `tidegate` that TIDEGATE_BIN names. Its
+# output is shown, and its exit code is returned. An oops, a BUG or a WARNING of the kernel makes it fail.
 #
 #   VM_NICS    The NIC models, one for each link (default: "virtio virtio"). Link N connects that NIC, called hubNa, to a
 #              virtio NIC called hubNb. A model is virtio, virtio:QUEUES (multi-queue, with all offloads), igb, e1000e or
@@ -18,7 +19,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 cache=$root/target/vm
-[ $# -ge 2 ] || { sed -n '2,16p' "$0" >&2; exit 2; }
+[ $# -ge 2 ] || { sed -n '2,17p' "$0" >&2; exit 2; }
 release=$1 kernel=$cache/$1 script=$(readlink -f "$2")
 shift 2
 mkdir -p "$cache"
@@ -36,7 +37,8 @@ ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 
 # The payload disk holds the binaries and the scripts, and takes the exit code back.
 mkdir "$run/payload"
-cp "$root"/target/release/tidegate{,-lab} "$here"/*.{sh,py} "$run/payload/"
+cp "${TIDEGATE_BIN:-$root/target/release/tidegate}" "$run/payload/tidegate"
+cp "$root/target/release/tidegate-lab" "$here"/*.{sh,py} "$run/payload/"
 if [ -n "${VM_FILE:-}" ]; then
   cp "$VM_FILE" "$run/payload/vm-file"
   [ -e "$run/payload/${VM_FILE##*/}" ] || ln "$run/payload/vm-file" "$run/payload/${VM_FILE##*/}"
@@ -50,7 +52,7 @@ install -m 755 "$here/first.sh" "$run/init"
 { printf 'exec bash /payload/%q' "$(basename "$script")"; [ $# = 0 ] || printf ' %q' "$@"; echo; } >"$run/payload/command"
 
 nics=() link=0
-for nic in ${VM_NICS:-virtio virtio}; do
+for nic in ${VM_NICS-virtio virtio}; do
   model=${nic%%,*} options=${nic#"${nic%%,*}"} a=hub${link}a b=hub${link}b
   if [[ $model = virtio:* ]]; then
     # Only a tap device gives a virtio NIC several queues and offloads.
@@ -91,7 +93,7 @@ boot() {
   ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
     -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio -serial "file:$run/booted" "${nics[@]}" \
     -pidfile "$run/pid" -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
-    -append "console=ttyS0 panic=-1 quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
+    -append "console=ttyS0 panic=-1 oops=panic quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
     -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |

@@ -1,12 +1,14 @@
 #!/usr/bin/env bash
-# Runs all VM tests, or explains why they cannot run on this machine.
+# Runs all VM tests, or explains why they cannot run on this machine. With the argument `smoke`, it runs only the short ones.
 # If VM_FILE is the binary of release 0.4.0, lacp.sh also tests the upgrade and the way back.
+# If TIDEGATE_PREVIOUS is that of release 0.9.0, upgrade.sh runs too.
 set -uo pipefail
 [ -z "${VM_FILE:-}" ] || VM_FILE=$(readlink -f "$VM_FILE")
+[ -z "${TIDEGATE_PREVIOUS:-}" ] || TIDEGATE_PREVIOUS=$(readlink -f "$TIDEGATE_PREVIOUS")
 cd "$(dirname "$0")"
 . /etc/os-release
-if [ "$(uname -m)" != x86_64 ] || [ "${VERSION_CODENAME:-}" != bookworm ]; then
-  echo "nothing was tested: the VM can only be built on Debian 12 on x86-64" >&2
+if [ "$(uname -m)" != x86_64 ] || [[ ! ${VERSION_CODENAME:-} =~ ^(bookworm|trixie)$ ]]; then
+  echo "nothing was tested: the VM can only be built on Debian 12 or 13 on x86-64" >&2
   exit 1
 fi
 failed=0
@@ -15,6 +17,14 @@ run() {
   echo "=== $*${VM_NICS:+ ($VM_NICS)}"
   ./run.sh "$@" || failed=1
 }
+finish() {
+  [ $failed = 0 ] && echo "all tests passed" || echo "a test failed" >&2
+  exit $failed
+}
+for kernel in stock trixie latest; do VM_NICS= run $kernel smoke.sh; done
+[ -z "${TIDEGATE_PREVIOUS:-}" ] || VM_FILE=$TIDEGATE_PREVIOUS VM_NICS= run trixie upgrade.sh
+[ "${1:-}" != smoke ] || finish
+
 VM_NICS="virtio virtio virtio" run stock bond.sh
 VM_NICS="igb igb virtio" run stock lacp.sh
 VM_NICS="igb virtio" run stock jumbo.sh limited
@@ -47,5 +57,4 @@ for example in dhcp openvpn; do
   echo "=== $example"
   PATH=$PWD/../../target/release:$PATH ../namespaces/test.sh $example || failed=1
 done
-[ $failed = 0 ] && echo "all tests passed" || echo "a test failed" >&2
-exit $failed
+finish
