@@ -34,6 +34,15 @@ sleep 5
 delete_veths
 stop
 
+echo "== one veth is no longer a port"
+start_old_release
+stop
+start 1 < <(port left vleft)
+ip -n node link set dev vright xdpdrv off || failed=1
+sleep 5
+delete_veths
+stop
+
 echo "== the interfaces are released"
 start_old_release
 stop
