@@ -278,7 +278,7 @@ tidegate_policy::table_keys! {
         /// [untrusted guests](../operating/security.md#untrusted-containers-and-virtual-machines).
         "partial_checksums": AnyOf(&[Keywords(&["auto"]), Boolean]), Literal(r#""auto""#);
         /// Forces [native XDP or TC mode](../operating/interfaces.md#native-xdp-and-tc-mode). With `"xdp"`, the port
-        /// stays closed while native XDP is refused or unsafe, except on a
+        /// stays closed while native XDP is refused or unsafe, except for a veth on a
         /// [hardened kernel](../operating/interfaces.md#native-xdp-on-a-veth).
         "hook": Keywords(&["auto", "xdp", "tc"]), Literal(r#""auto""#);
     }
