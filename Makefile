@@ -52,7 +52,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
-  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test bench lint rustdoc \
+  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test bench bench-instructions lint rustdoc \
   lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test \
   clear-test-times lab-programs test-programs test-parallel-rest test-serial-rest
 .DEFAULT_GOAL := help
@@ -175,7 +175,7 @@ soak: build test-all test-browser ## run the long version of every test on the r
 	$(SUDO) target/release/tidegate-lab chaos --asymmetric
 	$(SUDO) env TIDEGATE_TC=1 target/release/tidegate-lab chaos
 
-vm-test vm-smoke-test: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
+vm-test vm-smoke-test bench-instructions: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
 vm-smoke-test: setup-build build ## run a pair with each hook on the kernels of Debian 12, Debian 13 and the newest backport, under QEMU
 	$(SUDO) env TIDEGATE_PREVIOUS="$(TIDEGATE_PREVIOUS)" cluster-tests/vm/test.sh smoke
 
@@ -195,6 +195,10 @@ fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect th
 bench: PACKAGES += $(BENCH_PACKAGES)
 bench: setup-build build ## benchmark against comparable software, print a table and write target/bench/report.json; ONLY=NAME selects one
 	$(SUDO) target/release/tidegate-lab bench $(addprefix --only ,$(ONLY))
+
+BASELINE ?= cluster-tests/vm/instructions.json
+bench-instructions: setup-build build ## count instructions under QEMU, beside a flowtable, and fail if a row is 3% worse than in BASELINE=FILE
+	cluster-tests/vm/instructions.py $(BASELINE)
 
 ##@ Building and maintenance
 
@@ -282,6 +286,7 @@ test-programs: setup-rust
 	$(CARGO_TESTS) --no-run --tests
 
 test-crates: setup-build setup-python
+	python3 -B -m doctest cluster-tests/vm/instructions.py
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
 
 test-kernel: setup-build

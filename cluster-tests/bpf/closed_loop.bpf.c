@@ -7,8 +7,8 @@
 
 const volatile __u32 CLIENT_BASE = 0, SERVER = 0, SERVER_PORT = 0, FLOWS = 1, SETUP_PASSES = 0;
 
-// Must match src/bench/closed_loop/ring.rs.
-enum { IS_RUNNING, REQUESTS, COLLECTED, VARIABLES };
+// Must match src/bench/closed_loop/ring.rs. The client collects the frames once REQUESTS has reached LIMIT.
+enum { LIMIT, REQUESTS, COLLECTED, HAS_NEW_FLOWS, VARIABLES };
 
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
@@ -25,6 +25,14 @@ struct udp_frame {
 
 // The destination of all frames, or 0 to return each frame to its sender.
 const volatile __u64 GATEWAY_MAC = 0;
+
+// On some kernels, XDP_TX does not wake a veth peer that has no XDP program.
+const volatile __u32 REDIRECTS = 0;
+
+static __always_inline int send_back(struct xdp_md *ctx)
+{
+	return REDIRECTS ? bpf_redirect(ctx->ingress_ifindex, 0) : XDP_TX;
+}
 
 static __always_inline __u64 *variable(__u32 index)
 {
@@ -63,17 +71,19 @@ static __always_inline __u32 flow_of(__u64 request)
 SEC("xdp")
 int client(struct xdp_md *ctx)
 {
-	__u64 *is_running = variable(IS_RUNNING), *requests = variable(REQUESTS), *collected = variable(COLLECTED);
+	__u64 *limit = variable(LIMIT), *requests = variable(REQUESTS), *collected = variable(COLLECTED);
+	__u64 *has_new_flows = variable(HAS_NEW_FLOWS);
 	struct udp_frame *frame = turn_around(ctx);
 	__u32 flow, source, port, length, pseudo_sum;
 
-	if (!frame || !is_running || !requests || !collected)
+	if (!frame || !limit || !requests || !collected || !has_new_flows)
 		return XDP_PASS;
-	if (!*is_running) {
+	if (*requests >= *limit) {
 		++*collected;
 		return XDP_DROP;
 	}
-	flow = flow_of((*requests)++);
+	flow = *has_new_flows ? *requests : flow_of(*requests);
+	++*requests;
 	source = CLIENT_BASE + (flow >> PORT_BITS);
 	port = FIRST_PORT + flow % (1 << PORT_BITS);
 	length = bpf_ntohs(frame->udp.len);
@@ -91,7 +101,7 @@ int client(struct xdp_md *ctx)
 	frame->udp.source = bpf_htons(port);
 	frame->udp.dest = bpf_htons(SERVER_PORT);
 	frame->udp.check = bpf_htons(fold(pseudo_sum + port + SERVER_PORT + length)) ?: 0xffff;
-	return XDP_TX;
+	return send_back(ctx);
 }
 
 SEC("xdp")
@@ -106,7 +116,7 @@ int server(struct xdp_md *ctx)
 	frame->ip.daddr = request.ip.saddr;
 	frame->udp.source = request.udp.dest;
 	frame->udp.dest = request.udp.source;
-	return XDP_TX;
+	return send_back(ctx);
 }
 
 char _license[] SEC("license") = "Apache-2.0";

@@ -3,9 +3,11 @@
 // A minimal forwarder, used as a baseline.
 //
 // - `redirect` rewrites the MAC addresses of IPv4 frames and redirects them to the interface `OUT`.
+// - `redirect_tc` does that at the TC hook.
 // - `steer_syns` does the same, but first moves each TCP SYN to the CPU `SYN_CPU`, where `redirect_steered`
 //   forwards it.
 #include "frames.h"
+#include <linux/pkt_cls.h>
 
 // The benchmarks use the first two CPUs.
 #define STEERING_CPUS 2
@@ -23,15 +25,25 @@ struct {
 	__uint(value_size, sizeof(struct bpf_cpumap_val));
 } cpus SEC(".maps");
 
-static __always_inline int forward(struct xdp_md *ctx)
+// Returns the action that redirects an IPv4 frame, or `pass` for any other.
+static __always_inline int forward_frame(struct ethhdr *eth, void *end, int pass)
 {
-	struct ethhdr *eth = (void *)(long)ctx->data;
-
-	if ((void *)(eth + 1) > (void *)(long)ctx->data_end || eth->h_proto != bpf_htons(ETH_P_IP))
-		return XDP_PASS;
+	if ((void *)(eth + 1) > end || eth->h_proto != bpf_htons(ETH_P_IP))
+		return pass;
 	set_mac(eth->h_dest, DESTINATION_MAC);
 	set_mac(eth->h_source, SOURCE_MAC);
 	return bpf_redirect(OUT, 0);
+}
+
+static __always_inline int forward(struct xdp_md *ctx)
+{
+	return forward_frame((void *)(long)ctx->data, (void *)(long)ctx->data_end, XDP_PASS);
+}
+
+SEC("classifier")
+int redirect_tc(struct __sk_buff *skb)
+{
+	return forward_frame((void *)(long)skb->data, (void *)(long)skb->data_end, TC_ACT_OK);
 }
 
 SEC("xdp")

@@ -88,6 +88,9 @@ enum LabCommand {
         #[arg(long, value_name = "NAME", value_parser = clap::builder::PossibleValuesParser::new(bench::BENCHMARKS.map(|(name, _)| name).into_iter().chain([bench::readme_table::SELECTION])))]
         only: Vec<String>,
     },
+    /// Print the instruction counts of `make bench-instructions` as JSON, in its emulated machine.
+    #[command(hide = true)]
+    CountInstructions,
     /// Run every drill in a new lab with traffic, and write target/drill/summary.json.
     ///
     /// Exits with 0 only if every drill passes or, with --controls, if every drill fails.
@@ -286,6 +289,9 @@ fn main() -> ExitCode {
         LabCommand::Bench { quick, only } => {
             StopFlag::on_signals().and_then(|stop| bench::run(quick, &only, &stop))
         }
+        LabCommand::CountInstructions => StopFlag::on_signals()
+            .and_then(|stop| bench::instructions::run(&stop))
+            .and_then(|counts| print_line(&serde_json::json!(counts).to_string())),
         LabCommand::Drill { only, controls: negative_controls, ecmp } => StopFlag::on_signals()
             .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls, ecmp }, &stop)),
         LabCommand::Chaos(args) => args.run(),

@@ -12,6 +12,8 @@
 #              vmxnet3. Device options of QEMU may follow a comma. The links reach nothing outside the machine.
 #   VM_CPUS    The number of CPUs (default: 2).
 #   VM_FILE    One more file to copy into /payload, as `vm-file` and, unless that is taken, under its own name.
+#   VM_RESULT  The file that receives the script's /payload/result.
+#   VM_COUNTS  If set, the machine has one CPU, and its clock advances by 1 ns for each instruction.
 #   VM_ACCEL   `kvm` or `tcg` (default: KVM if it works).
 #
 # Needs root and the packages that `make vm-test` installs. Downloads are kept in target/vm.
@@ -19,7 +21,7 @@ set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
 cache=$root/target/vm
-[ $# -ge 2 ] || { sed -n '2,17p' "$0" >&2; exit 2; }
+[ $# -ge 2 ] || { sed -n '2,19p' "$0" >&2; exit 2; }
 release=$1 kernel=$cache/$1 script=$(readlink -f "$2")
 shift 2
 mkdir -p "$cache"
@@ -73,7 +75,13 @@ for nic in ${VM_NICS-virtio virtio}; do
   link=$((link + 1))
 done
 
-if [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
+boot_options="console=ttyS0 panic=-1 oops=panic quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests"
+if [ -n "${VM_COUNTS:-}" ]; then
+  # Without rdrand, random numbers would dominate a connection's count. A newer model would copy memory with string
+  # instructions, whose every iteration counts.
+  VM_CPUS=1 accelerator=(-accel tcg -icount shift=0 -rtc clock=vm -cpu Nehalem,+rdrand)
+  boot_options+=" tidegate.counts_instructions=1 random.trust_cpu=on tsc=reliable tsc_early_khz=1000000 no_timer_check nowatchdog"
+elif [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
   accelerator=(-accel kvm -cpu host)
 else
   accelerator=(-accel tcg,thread=multi -cpu Nehalem)
@@ -93,7 +101,7 @@ boot() {
   ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
     -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio -serial "file:$run/booted" "${nics[@]}" \
     -pidfile "$run/pid" -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
-    -append "console=ttyS0 panic=-1 oops=panic quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests" \
+    -append "$boot_options" \
     -drive "file=$cache/root.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$kernel/modules.img,if=virtio,format=raw,snapshot=on" \
     -drive "file=$run/payload.img,if=virtio,format=raw,cache=unsafe" </dev/null 2> >(grep -v 'not connected to host network' >&2) |
@@ -112,4 +120,5 @@ done
 e2fsck -fy "$run/payload.img" >/dev/null 2>&1 || true
 code=$(debugfs -R "cat /exit-code" "$run/payload.img" 2>/dev/null)
 [ -n "$code" ] || { say "the script did not finish"; exit 1; }
+[ -z "${VM_RESULT:-}" ] || debugfs -R "cat /result" "$run/payload.img" >"$VM_RESULT" 2>/dev/null
 exit "$code"

@@ -44,7 +44,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     let [mut runs, mut tc_runs, mut redirect_runs]: [Vec<BenchRun>; 3] = Default::default();
     for round in 0..scale.rounds {
         let [ours, tc_rate, theirs, redirect_rate] =
-            measure_rotating(round, |index| measure_connect_rate(labs[index], scale, stop))?;
+            measure_rotating(round, |index| open_connections(labs[index], scale.connections, stop))?;
         progress(&format!(
             "{NAME}: round {}: tidegate {ours:.0}, TC mode {tc_rate:.0}, nf_conntrack {theirs:.0}, \
              bare redirect {redirect_rate:.0} a second",
@@ -64,12 +64,12 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     ])
 }
 
-/// Returns the connections per second. Fails if any connection fails.
-fn measure_connect_rate(lab: &Lab, scale: &BenchScale, stop: &StopFlag) -> Result<f64, LabError> {
+/// Opens, uses and closes `connections`, and returns their number per second. Fails if any of them fails.
+pub(super) fn open_connections(lab: &Lab, connections: u64, stop: &StopFlag) -> Result<f64, LabError> {
     let parse_address =
         |text: &str| text.parse().map_err(|error| LabError::CheckFailed(format!("{text}: {error}")));
     let spec = ChurnSpec {
-        connections: scale.connections,
+        connections,
         concurrency: CONCURRENCY,
         sources: vec![parse_address(&lab.plan().client.ipv4)?],
         server: parse_address(&lab.plan().server.ipv4)?,

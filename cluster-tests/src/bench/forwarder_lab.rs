@@ -1,17 +1,19 @@
 //! A lab with one kind of forwarder on its node, and uniform access to that forwarder's session table.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use super::frames::{XdpPassProgram, interface_mac};
 use super::netfilter::{
-    SysctlGuard, conntrack_count, conntrack_failures, flush_conntrack, prepare_conntrack,
+    NFT_FLOWTABLE_RULES, SysctlGuard, add_nft_rules, conntrack_count, conntrack_failures, flush_conntrack,
+    prepare_conntrack,
 };
 use super::ovs::{OpenVSwitch, RoutedPort, RunGuard};
-use super::redirect::{self, attach_redirect};
+use super::redirect::{self, attach_redirect, attach_tc_redirect};
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabHost, LabPlan, LabSpec};
-use crate::sys::{Netns, ProgramOutput, StopFlag, run_in};
+use crate::sys::{Netns, ProgramOutput, StopFlag, read_file, run_in};
 
 /// A policy fragment that keeps idle sessions alive for longer than any benchmark.
 pub(super) const LONG_TIMEOUTS_TOML: &str = "\n[timeouts]\nudp = 3600\n";
@@ -24,6 +26,16 @@ const MAX_STRAY_SESSIONS: u64 = 16;
 /// The timeout for a flushed table to become empty. Tidegate leaves sessions that have already expired to its sweep.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns true in the emulated machine that counts instructions, where everything shares one CPU.
+pub(super) fn has_one_cpu() -> bool {
+    read_file(Path::new("/sys/devices/system/cpu/online")).is_ok_and(|cpus| cpus.trim() == "0")
+}
+
+/// Returns [`FORWARDER_CPU`] if the machine has it.
+pub(super) fn forwarder_cpu() -> usize {
+    if has_one_cpu() { 0 } else { FORWARDER_CPU }
+}
+
 /// The forwarder under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForwarderKind {
@@ -33,19 +45,23 @@ pub enum ForwarderKind {
     TcMode,
     /// An XDP program that only rewrites MAC addresses.
     BareRedirect,
+    /// The same at the TC hook.
+    BareTcRedirect,
     /// The daemon with the XDP fast path disabled.
     EngineOnly,
     /// A bare forwarder that uses only `afxdp`.
     RawAfXdp,
     /// The kernel with nf_conntrack and equivalent rules.
     Conntrack,
+    /// The same, with an nftables flowtable for established flows.
+    Flowtable,
     /// Open vSwitch with its userspace datapath, AF_XDP ports and equivalent rules.
     OpenVSwitch,
 }
 
 impl ForwarderKind {
     pub(super) fn has_sessions(self) -> bool {
-        !matches!(self, ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect)
+        !matches!(self, ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect)
     }
 
     /// Returns the name used in reports.
@@ -54,9 +70,11 @@ impl ForwarderKind {
             ForwarderKind::Tidegate => "tidegate",
             ForwarderKind::TcMode => "tc_mode",
             ForwarderKind::BareRedirect => redirect::BASELINE_NAME,
+            ForwarderKind::BareTcRedirect => "bare_tc_redirect",
             ForwarderKind::EngineOnly => "engine",
             ForwarderKind::RawAfXdp => "raw_afxdp",
             ForwarderKind::Conntrack => "nf_conntrack",
+            ForwarderKind::Flowtable => "flowtable",
             ForwarderKind::OpenVSwitch => "openvswitch",
         }
     }
@@ -105,17 +123,23 @@ impl ForwarderLab {
             // The raw forwarder runs only during a measurement, and needs neither routes nor neighbours.
             ForwarderKind::RawAfXdp => return Ok(forwarder),
             ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {}
-            ForwarderKind::BareRedirect => {
+            ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect => {
                 let hosts = [forwarder.lab.server(), forwarder.lab.client()];
                 for (ports, host) in [["outside", "inside"], ["inside", "outside"]].into_iter().zip(&hosts) {
                     let macs = [(&node, ports[1]), (host, "eth0")];
-                    forwarder._redirect_programs.push(attach_redirect(&node, ports, macs, None)?);
+                    forwarder._redirect_programs.push(match kind {
+                        ForwarderKind::BareRedirect => attach_redirect(&node, ports, macs, None)?,
+                        _ => attach_tc_redirect(&node, ports, macs)?,
+                    });
                 }
                 return Ok(forwarder);
             }
             ForwarderKind::TcMode => forwarder.receive_with_gro()?,
-            ForwarderKind::Conntrack => {
-                forwarder._sysctls = prepare_conntrack(&node, capacity, FORWARDER_CPU)?;
+            ForwarderKind::Conntrack | ForwarderKind::Flowtable => {
+                forwarder._sysctls = prepare_conntrack(&node, capacity, forwarder_cpu())?;
+                if kind == ForwarderKind::Flowtable {
+                    add_nft_rules(&node, NFT_FLOWTABLE_RULES)?;
+                }
                 for port in ["outside", "inside"] {
                     forwarder.pass_programs.push(XdpPassProgram::attach(&node, port)?);
                 }
@@ -125,6 +149,20 @@ impl ForwarderLab {
         node.ip(&format!("route add {CLIENT_PREFIX} via {} dev outside", forwarder.lab.plan().client.ipv4))?;
         forwarder.resolve_neighbours()?;
         Ok(forwarder)
+    }
+
+    /// Makes a forwarder in the kernel's stack receive as it would from a NIC: with GRO, on the CPU that has the frame,
+    /// and without verifying checksums.
+    pub(super) fn receive_like_a_nic(&mut self) -> Result<(), LabError> {
+        match self.kind {
+            ForwarderKind::Conntrack | ForwarderKind::Flowtable => {
+                let script = "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum; \
+                    echo 0 >/sys/class/net/outside/queues/rx-0/rps_cpus";
+                run_script(&self.lab.node(), script).and_then(|()| self.receive_with_gro())
+            }
+            ForwarderKind::BareTcRedirect => self.receive_with_gro(),
+            _ => Ok(()),
+        }
     }
 
     /// A veth accepts XDP frames only with GRO or an XDP program. Removes the programs that served only that purpose.
@@ -184,7 +222,7 @@ impl ForwarderLab {
     /// Returns the current number of sessions.
     pub(super) fn sessions_in_use(&self) -> Result<u64, LabError> {
         match self.kind {
-            ForwarderKind::Conntrack => self.lab.node().run(conntrack_count)?,
+            ForwarderKind::Conntrack | ForwarderKind::Flowtable => self.lab.node().run(conntrack_count)?,
             ForwarderKind::OpenVSwitch => self.ovs()?.connection_count(),
             _ => self.read_metric("tidegate_table_in_use_sessions"),
         }
@@ -241,10 +279,11 @@ fn start_lab(
 ) -> Result<Lab, LabError> {
     let forwarder = match kind {
         ForwarderKind::Tidegate | ForwarderKind::TcMode | ForwarderKind::EngineOnly => Forwarder::Tidegate,
-        ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect | ForwarderKind::OpenVSwitch => {
-            Forwarder::External
-        }
-        ForwarderKind::Conntrack => Forwarder::Kernel,
+        ForwarderKind::RawAfXdp
+        | ForwarderKind::BareRedirect
+        | ForwarderKind::BareTcRedirect
+        | ForwarderKind::OpenVSwitch => Forwarder::External,
+        ForwarderKind::Conntrack | ForwarderKind::Flowtable => Forwarder::Kernel,
     };
     // Two labs of one kind can run side by side.
     static NEXT_NUMBER: AtomicU8 = AtomicU8::new(0);
@@ -255,7 +294,7 @@ fn start_lab(
         capacity,
         // The sinks' XDP programs would make the node choose native XDP.
         extra_port_config: if kind == ForwarderKind::TcMode { "hook = \"tc\"\n" } else { "" },
-        cpus: Some(vec![FORWARDER_CPU as u32]),
+        cpus: Some(vec![forwarder_cpu() as u32]),
         policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
         extra_node_config: if kind == ForwarderKind::EngineOnly {
             "[express]\nmode = \"off\"\n".into()
@@ -288,6 +327,11 @@ fn connect_host(lab: &Lab, ifname: &str, host: &LabHost, gateway: &str) -> Resul
 
 pub(super) fn format_mac(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
+pub(super) fn run_script(netns: &Netns, script: &str) -> Result<(), LabError> {
+    let output = run_in(Some(netns), "sh", &["-ec", script])?;
+    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("{script}: {}", output.stderr)))
 }
 
 /// Runs `ethtool -K` with the space-separated `settings`.

@@ -13,6 +13,7 @@ mod forwarder_lab;
 pub mod frames;
 pub mod generator;
 pub mod inproc;
+pub mod instructions;
 pub mod listing;
 pub mod nat;
 mod netfilter;

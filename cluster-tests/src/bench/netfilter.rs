@@ -28,6 +28,12 @@ table inet firewall {
 }
 "#;
 
+/// Adds a flowtable to `NFT_RULES`.
+pub(super) const NFT_FLOWTABLE_RULES: &str = "
+add flowtable inet firewall fast { hook ingress priority filter; devices = { outside, inside }; }
+insert rule inet firewall forward ct state established flow add @fast
+";
+
 /// Loads the rules, sizes the conntrack table and enables RPS. As with Tidegate, one CPU then receives frames
 /// and `cpu` forwards them.
 pub(super) fn prepare_conntrack(

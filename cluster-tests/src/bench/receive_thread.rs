@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use super::cpu::{find_processes, pin_process, read_run_time_ns};
-use super::forwarder_lab::FORWARDER_CPU;
+use super::forwarder_lab::{forwarder_cpu, has_one_cpu};
 use crate::LabError;
-use crate::sys::{Netns, run_in};
+use crate::sys::{Netns, run, run_in};
 
 /// The kernel thread (threaded NAPI) that receives the frames of an interface. It also runs the rest of
 /// each frame's way, including the sink, and ends with the interface.
@@ -14,7 +14,7 @@ pub(super) struct ReceiveThread {
 }
 
 impl ReceiveThread {
-    /// Starts the thread on [`FORWARDER_CPU`], in place of RPS. The interface needs an XDP program or GRO.
+    /// Starts the thread on the forwarder's CPU, in place of RPS. The interface needs an XDP program or GRO.
     pub(super) fn start(netns: &Netns, ifname: &str) -> Result<ReceiveThread, LabError> {
         let find_threads = || find_processes(&format!("napi/{ifname}-"));
         let earlier = find_threads()?;
@@ -27,7 +27,11 @@ impl ReceiveThread {
                 output.stderr
             )));
         };
-        pin_process(pid, FORWARDER_CPU)?;
+        pin_process(pid, forwarder_cpu())?;
+        if has_one_cpu() {
+            // A thread that wakes then interrupts no other, so each empties its queue, as it would under load.
+            run("chrt", &["--batch", "--pid", "0", &pid.to_string()])?;
+        }
         Ok(ReceiveThread { pid })
     }
 

@@ -3,7 +3,7 @@
 
 use aya::maps::MapData;
 use aya::maps::xdp::CpuMap;
-use aya::programs::{ProgramFd, Xdp};
+use aya::programs::{ProgramFd, SchedClassifier, TcAttachType, Xdp};
 use aya::{Ebpf, EbpfLoader};
 
 use super::frames::{attach_xdp, bpf_error, interface_mac, missing_symbol_error, xdp_program};
@@ -67,31 +67,52 @@ impl BareRedirect {
 pub(super) fn attach_redirect(
     node: &Netns,
     [ingress, egress]: [&str; 2],
-    [source, destination]: [(&Netns, &str); 2],
+    macs: [(&Netns, &str); 2],
     syn_cpu: Option<u32>,
+) -> Result<Ebpf, LabError> {
+    let mut program: Ebpf = load_programs(node, egress, macs, syn_cpu.unwrap_or(0))?;
+    node.run(|| match syn_cpu {
+        Some(cpu) => {
+            enable_steering(&mut program, cpu)?;
+            attach_xdp(&mut program, "steer_syns", ingress)
+        }
+        None => attach_xdp(&mut program, "redirect", ingress),
+    })??;
+    Ok(program)
+}
+
+/// Like [`attach_redirect`], but at the TC hook. It needs Linux 6.6.
+pub(super) fn attach_tc_redirect(
+    node: &Netns,
+    [ingress, egress]: [&str; 2],
+    macs: [(&Netns, &str); 2],
+) -> Result<Ebpf, LabError> {
+    let mut programs: Ebpf = load_programs(node, egress, macs, 0)?;
+    let program = programs.program_mut("redirect_tc").ok_or_else(|| missing_symbol_error("redirect_tc"))?;
+    let program: &mut SchedClassifier = program.try_into().map_err(bpf_error)?;
+    program.load().map_err(bpf_error)?;
+    node.run(|| program.attach(ingress, TcAttachType::Ingress))?.map_err(bpf_error)?;
+    Ok(programs)
+}
+
+fn load_programs(
+    node: &Netns,
+    egress: &str,
+    [source, destination]: [(&Netns, &str); 2],
+    syn_cpu: u32,
 ) -> Result<Ebpf, LabError> {
     let source_mac: u64 = mac_to_u64(interface_mac(source.0, source.1)?);
     let destination_mac: u64 = mac_to_u64(interface_mac(destination.0, destination.1)?);
-    node.run(|| {
-        let ifindex = nix::net::if_::if_nametoindex(egress)
-            .map_err(|errno| LabError::system(format!("find {egress}"), errno))?;
-        let steering_cpu: u32 = syn_cpu.unwrap_or(0);
-        let mut program = EbpfLoader::new()
-            .override_global("OUT", &ifindex, true)
-            .override_global("DESTINATION_MAC", &destination_mac, true)
-            .override_global("SOURCE_MAC", &source_mac, true)
-            .override_global("SYN_CPU", &steering_cpu, true)
-            .load(BPF_OBJECT)
-            .map_err(bpf_error)?;
-        match syn_cpu {
-            Some(cpu) => {
-                enable_steering(&mut program, cpu)?;
-                attach_xdp(&mut program, "steer_syns", ingress)?;
-            }
-            None => attach_xdp(&mut program, "redirect", ingress)?,
-        }
-        Ok(program)
-    })?
+    let ifindex: u32 = node
+        .run(|| nix::net::if_::if_nametoindex(egress))?
+        .map_err(|errno| LabError::system(format!("find {egress}"), errno))?;
+    EbpfLoader::new()
+        .override_global("OUT", &ifindex, true)
+        .override_global("DESTINATION_MAC", &destination_mac, true)
+        .override_global("SOURCE_MAC", &source_mac, true)
+        .override_global("SYN_CPU", &syn_cpu, true)
+        .load(BPF_OBJECT)
+        .map_err(bpf_error)
 }
 
 /// Starts the kernel thread that forwards steered frames on `cpu`.

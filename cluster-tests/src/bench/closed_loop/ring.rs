@@ -6,21 +6,24 @@ use aya::maps::{Array, MapData};
 use aya::{Ebpf, EbpfLoader};
 
 use crate::LabError;
-use crate::bench::cpu::{ThreadSnapshot, find_ksoftirqd, pin_process};
-use crate::bench::forwarder_lab::{FORWARDER_CPU, ForwarderKind, ForwarderLab};
+use crate::bench::cpu::{ThreadSnapshot, ThreadTimes, find_ksoftirqd, pin_process};
+use crate::bench::forwarder_lab::{
+    FORWARDER_CPU, ForwarderKind, ForwarderLab, forwarder_cpu, has_one_cpu, run_script,
+};
 use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, missing_symbol_error};
 use crate::bench::netfilter::add_nft_rules;
 use crate::bench::receive_thread::ReceiveThread;
 use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
 use crate::lab::{Lab, VIRTUAL_GROUP_TOML, VIRTUAL_MAC, VIRTUAL_MAC_TOML};
-use crate::sys::{Netns, StopFlag, run_in};
+use crate::sys::StopFlag;
 use crate::traffic::PacketSocket;
 
 const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/closed_loop.bpf.o"));
 /// The indices in the map `variables`.
-const IS_RUNNING: u32 = 0;
+const LIMIT: u32 = 0;
 const REQUESTS: u32 = 1;
 const COLLECTED: u32 = 2;
+const HAS_NEW_FLOWS: u32 = 3;
 /// A veth queue has 256 slots, so the test bed cannot lose a frame.
 const CIRCULATING_FRAMES: u64 = 240;
 /// The exchanges after which a flow is on the fast path.
@@ -54,7 +57,16 @@ pub struct Ring {
 impl Ring {
     /// Creates the lab, and establishes all flows in both directions.
     pub fn start(kind: ForwarderKind, load: RingLoad, stop: &StopFlag) -> Result<Ring, LabError> {
-        let capacity = (load.flows + load.flows / 3).max(10_000);
+        Ring::with_capacity(kind, load, (load.flows + load.flows / 3).max(10_000), stop)
+    }
+
+    /// Like [`Ring::start`], with a table for `capacity` sessions.
+    pub fn with_capacity(
+        kind: ForwarderKind,
+        load: RingLoad,
+        capacity: u32,
+        stop: &StopFlag,
+    ) -> Result<Ring, LabError> {
         let has_virtual_mac: bool =
             load.has_virtual_mac && matches!(kind, ForwarderKind::Tidegate | ForwarderKind::TcMode);
         let mut policy: String = if load.has_nat { SNAT_POLICY_TOML } else { "" }.to_owned();
@@ -69,12 +81,11 @@ impl Ring {
             )?;
         }
         let node = forwarder.lab().node();
-        let mut node_pids = Vec::from_iter(find_ksoftirqd(FORWARDER_CPU)?);
+        let mut node_pids = Vec::from_iter(find_ksoftirqd(forwarder_cpu())?);
+        forwarder.receive_like_a_nic()?;
         match kind {
-            ForwarderKind::BareRedirect => {}
-            ForwarderKind::Conntrack => {
-                forwarder.receive_with_gro()?;
-                run_script(&node, "echo 0 >/proc/sys/net/netfilter/nf_conntrack_checksum")?;
+            ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect => {}
+            ForwarderKind::Conntrack | ForwarderKind::Flowtable => {
                 add_nft_rules(&node, if load.has_nat { NFT_SNAT_RULES } else { "" })?;
             }
             _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
@@ -111,16 +122,49 @@ impl Ring {
         self.move_hosts(host_cpu)?;
         let requests_before = self.read(REQUESTS)?;
         let before = ThreadSnapshot::read(&self.node_pids)?;
-        self.circulate(|_| stop.sleep(window), stop)?;
+        self.circulate(u64::MAX, |_| stop.sleep(window), stop)?;
         let cpu_ns: u64 = ThreadSnapshot::read(&self.node_pids)?.since(&before).values().sum();
         Ok(2e9 * (self.read(REQUESTS)? - requests_before) as f64 / cpu_ns as f64)
     }
 
+    /// Passes exactly `count` requests and their replies, and returns the run times of the node's threads.
+    pub(in crate::bench) fn run_exchanges(
+        &mut self,
+        count: u64,
+        stop: &StopFlag,
+    ) -> Result<ThreadTimes, LabError> {
+        let limit: u64 = self.read(REQUESTS)? + count;
+        let before = ThreadSnapshot::read(&self.node_pids)?;
+        self.circulate(limit, |ring| ring.wait_for(REQUESTS, limit, SETUP_TIMEOUT, stop), stop)?;
+        Ok(ThreadSnapshot::read(&self.node_pids)?.since(&before))
+    }
+
+    /// Like [`Ring::run_exchanges`], but each request starts a flow. Fails unless each gets a session.
+    pub(in crate::bench) fn run_new_flows(
+        &mut self,
+        count: u64,
+        stop: &StopFlag,
+    ) -> Result<ThreadTimes, LabError> {
+        let has_sessions: bool = self.forwarder.kind().has_sessions();
+        let sessions_before: u64 = if has_sessions { self.forwarder.sessions_in_use()? } else { 0 };
+        self.variables.set(HAS_NEW_FLOWS, 1, 0).map_err(bpf_error)?;
+        let times: ThreadTimes = self.run_exchanges(count, stop)?;
+        self.variables.set(HAS_NEW_FLOWS, 0, 0).map_err(bpf_error)?;
+        if has_sessions {
+            // The daemon's metrics lag, and a session of an earlier ping may have ended.
+            stop.sleep(Duration::from_millis(100))?;
+            self.require_sessions(sessions_before + count - 1)?;
+        }
+        Ok(times)
+    }
+
     fn establish_flows(&mut self, flows: u64, stop: &StopFlag) -> Result<(), LabError> {
-        self.circulate(
-            |ring| ring.wait_for(REQUESTS, u64::from(SETUP_PASSES) * flows, SETUP_TIMEOUT, stop),
-            stop,
-        )?;
+        let requests: u64 = u64::from(SETUP_PASSES) * flows;
+        self.circulate(u64::MAX, |ring| ring.wait_for(REQUESTS, requests, SETUP_TIMEOUT, stop), stop)?;
+        self.require_sessions(flows)
+    }
+
+    fn require_sessions(&self, flows: u64) -> Result<(), LabError> {
         match self.forwarder.sessions_in_use()? {
             sessions if sessions >= flows => Ok(()),
             sessions => Err(self.failure(&format!("has {sessions} sessions for {flows} flows"))),
@@ -137,17 +181,19 @@ impl Ring {
         self.host_pids.iter().try_for_each(|pid| pin_process(*pid, cpu))
     }
 
+    /// Lets the frames circulate until `wait` returns, or until the client has sent `limit` requests in total.
     fn circulate(
         &mut self,
+        limit: u64,
         wait: impl FnOnce(&Ring) -> Result<(), LabError>,
         stop: &StopFlag,
     ) -> Result<(), LabError> {
         self.variables.set(COLLECTED, 0, 0).map_err(bpf_error)?;
-        self.variables.set(IS_RUNNING, 1, 0).map_err(bpf_error)?;
+        self.variables.set(LIMIT, limit, 0).map_err(bpf_error)?;
         let injected = self.injector.send_all((0..CIRCULATING_FRAMES).map(|_| &self.frame[..]));
         let result =
             injected.map_err(|error| LabError::system("inject the frames", error)).and_then(|()| wait(self));
-        self.variables.set(IS_RUNNING, 0, 0).map_err(bpf_error)?;
+        self.variables.set(LIMIT, 0, 0).map_err(bpf_error)?;
         result.and_then(|()| self.wait_for(COLLECTED, CIRCULATING_FRAMES, COLLECTION_TIMEOUT, stop))
     }
 
@@ -188,14 +234,10 @@ fn attach_hosts(lab: &Lab, flows: BenchFlows, has_virtual_mac: bool) -> Result<E
         .override_global("SERVER_PORT", &u32::from(flows.server_port), true)
         .override_global("FLOWS", &flows.count, true)
         .override_global("SETUP_PASSES", &SETUP_PASSES, true)
+        .override_global("REDIRECTS", &u32::from(has_one_cpu()), true)
         .load(BPF_OBJECT)
         .map_err(bpf_error)?;
     lab.client().run(|| attach_xdp(&mut programs, "client", "eth0"))??;
     lab.server().run(|| attach_xdp(&mut programs, "server", "eth0"))??;
     Ok(programs)
-}
-
-fn run_script(netns: &Netns, script: &str) -> Result<(), LabError> {
-    let output = run_in(Some(netns), "sh", &["-ec", script])?;
-    output.success.then_some(()).ok_or_else(|| LabError::CheckFailed(format!("{script}: {}", output.stderr)))
 }
