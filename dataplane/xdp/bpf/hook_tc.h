@@ -92,13 +92,19 @@ static __always_inline __u32 opaque(struct __sk_buff *skb, __u32 value)
 	return fields(skb)->cb[2];
 }
 
-// Records the answer for `kernel_completes_checksum`. No field has it, but `bpf_l4_csum_replace` ignores a change
-// outside the pseudo-header exactly if the checksum is partial. Invalidates all packet pointers, and returns 0 on
-// success.
+enum checksum_state { CHECKSUM_UNVERIFIED, CHECKSUM_PARTIAL, CHECKSUM_VERIFIED };
+
+// Records the packet's `checksum_state`. No field has it, but `bpf_l4_csum_replace` ignores a change outside the
+// pseudo-header exactly if the checksum is partial. Invalidates all packet pointers, and returns 0 on success.
 static __always_inline int probe_checksum_state(struct __sk_buff *skb)
 {
-	__u16 before, *word = (void *)(long)fields(skb)->data;
+	__u16 before, *word;
 
+	if ((int)bpf_csum_level(skb, BPF_CSUM_LEVEL_QUERY) >= 0) {
+		fields(skb)->cb[0] = CHECKSUM_VERIFIED;
+		return 0;
+	}
+	word = (void *)(long)fields(skb)->data;
 	if (!in_bounds(word, sizeof(*word), (void *)(long)fields(skb)->data_end))
 		return -1;
 	before = *word;
@@ -107,14 +113,19 @@ static __always_inline int probe_checksum_state(struct __sk_buff *skb)
 	word = (void *)(long)fields(skb)->data;
 	if (!in_bounds(word, sizeof(*word), (void *)(long)fields(skb)->data_end))
 		return -1;
-	fields(skb)->cb[0] = *word == before;
+	fields(skb)->cb[0] = *word == before ? CHECKSUM_PARTIAL : CHECKSUM_UNVERIFIED;
 	*word = before;
 	return 0;
 }
 
 static __always_inline int kernel_completes_checksum(struct __sk_buff *skb)
 {
-	return fields(skb)->cb[0];
+	return fields(skb)->cb[0] == CHECKSUM_PARTIAL;
+}
+
+static __always_inline int is_checksum_verified(struct __sk_buff *skb)
+{
+	return fields(skb)->cb[0] == CHECKSUM_VERIFIED;
 }
 
 // The helper knows whether the checksum is partial, and keeps a sum from the NIC valid.

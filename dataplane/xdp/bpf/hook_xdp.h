@@ -161,6 +161,12 @@ static __always_inline int kernel_completes_checksum(struct xdp_md *ctx)
 	return 0;
 }
 
+// Returns true if the NIC or GRO has verified the packet's outermost TCP or UDP checksum.
+static __always_inline int is_checksum_verified(struct xdp_md *ctx)
+{
+	return 0;
+}
+
 // Adjusts the TCP or UDP checksum for changes of the addresses and the ports (RFC 1624 equation 3). A zero UDP
 // checksum means that there is none. Invalidates all packet pointers, and returns 0 on success.
 static __always_inline int adjust_l4_checksum(struct xdp_md *ctx, __be16 *checksum, int is_udp, __u64 address_delta,

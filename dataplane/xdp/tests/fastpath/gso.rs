@@ -15,7 +15,21 @@ struct Comparison {
 
 impl Comparison {
     fn new(is_ipv4: bool, is_tcp: bool, policy: &str) -> Comparison {
-        let mut nodes = [(); 2].map(|()| (KernelFastPath::at_hook(Hook::Tc, 64, 1), build_engine(policy)));
+        Comparison::with_devices(is_ipv4, is_tcp, policy, |_| ())
+    }
+
+    /// Calls `adjust` for each node, in that node's network namespace.
+    fn with_devices(
+        is_ipv4: bool,
+        is_tcp: bool,
+        policy: &str,
+        adjust: fn(&mut KernelFastPath),
+    ) -> Comparison {
+        let mut nodes = [(); 2].map(|()| {
+            let mut fastpath = KernelFastPath::at_hook(Hook::Tc, 64, 1);
+            adjust(&mut fastpath);
+            (fastpath, build_engine(policy))
+        });
         nodes[0].0.attach(&mut nodes[0].1);
         let flow = TestFlow {
             is_ipv4,
@@ -151,5 +165,37 @@ fn udp_datagrams_are_forwarded_together() {
             [(21, true); 2]
         );
         assert_eq!(it.send(0, Offload::Segments(size + 1), payload(3_000)), (1, false));
+    }
+}
+
+/// Fails if a checksum that GRO has refused is trusted, or if NAT spoils one that it has verified.
+#[root_test]
+fn only_correct_checksums_pass_after_gro() {
+    for (is_ipv4, is_tcp, policy) in [
+        (true, true, ""),
+        (true, true, NAT_RULES),
+        (true, false, NAT_RULES),
+        (false, true, ""),
+        (false, false, ""),
+    ] {
+        let mut it = Comparison::with_devices(
+            is_ipv4,
+            is_tcp,
+            policy,
+            |KernelFastPath { taps, programs, maps, .. }| {
+                let taps = taps.as_mut().unwrap();
+                taps.enable_gro();
+                PORTS.into_iter().zip(programs).for_each(|(port, program)| taps.attach(port, program, maps));
+            },
+        );
+        for (sender, payload_len) in [(0, 1), (1, 700), (0, 1_400), (1, 18)] {
+            let complete = || PacketOptions { payload_len, ..PacketOptions::default() };
+            assert_eq!(it.send(sender, Offload::None, complete()), (1, true));
+            let (sessions, next_seq) = (list_sessions(&it.nodes[0].1, NOW), it.flow.next_seq);
+            let damaged = PacketOptions { checksum_override: Some(0x1234), ..complete() };
+            assert_eq!(it.send(sender, Offload::None, damaged), (0, false));
+            assert_eq!(list_sessions(&it.nodes[0].1, NOW), sessions);
+            it.flow.next_seq = next_seq;
+        }
     }
 }

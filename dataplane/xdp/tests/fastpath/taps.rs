@@ -23,6 +23,10 @@ struct Tap(File, InterfaceInfo);
 
 impl Tap {
     fn new(name: &str) -> Tap {
+        Tap::with_flags(name, 0)
+    }
+
+    fn with_flags(name: &str, flags: i32) -> Tap {
         let file = File::options()
             .read(true)
             .write(true)
@@ -31,8 +35,9 @@ impl Tap {
             .unwrap();
         let mut request = [0u8; 40];
         request[..name.len()].copy_from_slice(name.as_bytes());
-        request[16..18]
-            .copy_from_slice(&((libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as u16).to_ne_bytes());
+        request[16..18].copy_from_slice(
+            &((libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR | flags) as u16).to_ne_bytes(),
+        );
         // SAFETY: `request` has the size and the layout of `struct ifreq`.
         assert_eq!(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr()) }, 0);
         assert!(
@@ -67,6 +72,11 @@ impl Taps {
         assert_eq!(unsafe { libc::unshare(libc::CLONE_NEWNET) }, 0);
         std::fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1").unwrap();
         Taps { ingress: ["in0", "in1"].map(Tap::new), egress: Tap::new("out"), slow_path: Tap::new("slow") }
+    }
+
+    /// Replaces the ingress devices with ones that have GRO, which verifies checksums. They need the programs again.
+    pub(super) fn enable_gro(&mut self) {
+        self.ingress = ["gro0", "gro1"].map(|name| Tap::with_flags(name, libc::IFF_NAPI));
     }
 
     pub(super) fn egress_ifindex(&self) -> u32 {
