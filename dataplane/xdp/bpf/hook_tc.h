@@ -135,8 +135,15 @@ static __always_inline int adjust_l4_checksum(struct __sk_buff *skb, __be16 *che
 	__u32 offset = (void *)checksum - (void *)(long)fields(skb)->data;
 	__u64 flags = sizeof(*checksum) | (is_udp ? BPF_F_MARK_MANGLED_0 : 0);
 
+	// A partial checksum does not cover the ports. A verified one has no sum from the NIC, so one call serves.
+	if (kernel_completes_checksum(skb))
+		port_delta = 0;
+	if (is_checksum_verified(skb)) {
+		address_delta += port_delta;
+		port_delta = 0;
+	}
 	return bpf_l4_csum_replace(skb, offset, 0, fold(address_delta), flags | BPF_F_PSEUDO_HDR) ||
-	       bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags);
+	       (port_delta && bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags));
 }
 
 static __always_inline void decrement_hop_limit(struct __sk_buff *skb, struct ipv6hdr *ip)
