@@ -52,7 +52,8 @@ struct next_hop {
 // both translated addresses of the original direction, and `dst.high` holds both translated ports.
 struct fastpath_entry {
 	struct ip_address src, dst;
-	__be16 src_port, dst_port;
+	// The source port and then the destination port, as in the header.
+	__u32 ports;
 	__u8 protocol, shard;
 	// The port id + 1 on which each direction arrives, or 0 if the direction is not offloaded.
 	__u8 ingress_ports[2];

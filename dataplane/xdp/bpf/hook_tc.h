@@ -88,8 +88,10 @@ static __always_inline int is_datagram_series(struct __sk_buff *skb)
 
 static __always_inline __u32 opaque(struct __sk_buff *skb, __u32 value)
 {
-	fields(skb)->cb[2] = value;
-	return fields(skb)->cb[2];
+	asm volatile("*(u32 *)(%1 + %2) = %0; %0 = *(u32 *)(%1 + %2)"
+		     : "+w"(value)
+		     : "r"(skb), "i"(__builtin_offsetof(struct __sk_buff, cb[2])));
+	return value;
 }
 
 enum checksum_state { CHECKSUM_UNVERIFIED, CHECKSUM_PARTIAL, CHECKSUM_VERIFIED };
@@ -135,15 +137,15 @@ static __always_inline int adjust_l4_checksum(struct __sk_buff *skb, __be16 *che
 	__u32 offset = (void *)checksum - (void *)(long)fields(skb)->data;
 	__u64 flags = sizeof(*checksum) | (is_udp ? BPF_F_MARK_MANGLED_0 : 0);
 
-	// A partial checksum does not cover the ports. A verified one has no sum from the NIC, so one call serves.
-	if (kernel_completes_checksum(skb))
-		port_delta = 0;
-	if (is_checksum_verified(skb)) {
+	// A verified checksum comes without such a sum, so one call serves.
+	if (is_checksum_verified(skb))
 		address_delta += port_delta;
-		port_delta = 0;
-	}
-	return bpf_l4_csum_replace(skb, offset, 0, fold(address_delta), flags | BPF_F_PSEUDO_HDR) ||
-	       (port_delta && bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags));
+	if (bpf_l4_csum_replace(skb, offset, 0, fold(address_delta), flags | BPF_F_PSEUDO_HDR))
+		return -1;
+	// A partial checksum does not cover the ports. Their delta is all ones if NAT keeps them.
+	if (is_checksum_verified(skb) || kernel_completes_checksum(skb) || port_delta == ~0U)
+		return 0;
+	return bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags) != 0;
 }
 
 static __always_inline void decrement_hop_limit(struct __sk_buff *skb, struct ipv6hdr *ip)

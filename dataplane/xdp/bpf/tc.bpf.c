@@ -47,7 +47,7 @@ static __always_inline int try_fastpath(struct __sk_buff *skb, const struct port
 		else if (first_buffer_len(skb) < SHORTEST_HEADERS_LEN)
 			bpf_skb_pull_data(skb, length < LONGEST_HEADERS_LEN ? length : LONGEST_HEADERS_LEN);
 	}
-	return run_fastpath(fields(skb));
+	return run_fastpath(fields(skb), config);
 }
 #else
 static __always_inline int try_fastpath(struct __sk_buff *skb, const struct port_config *config)

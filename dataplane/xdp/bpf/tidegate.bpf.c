@@ -34,7 +34,7 @@
 #ifdef FASTPATH
 #include "fastpath.h"
 #else
-static __always_inline int run_fastpath(struct xdp_md *ctx)
+static __always_inline int run_fastpath(struct xdp_md *ctx, const struct port_config *config)
 {
 	return 0;
 }
@@ -98,14 +98,13 @@ static __always_inline int redirect_to_socket(struct xdp_md *ctx, const struct p
 SEC("xdp")
 int tidegate_xdp(struct xdp_md *ctx)
 {
-	int action = run_fastpath(ctx);
-	struct vlan_tag stripped;
-	const struct port_config *config;
 	__u32 zero = 0, class;
+	const struct port_config *config = bpf_map_lookup_elem(&sockets, &zero);
+	int action = run_fastpath(ctx, config);
+	struct vlan_tag stripped;
 
 	if (action)
 		return action;
-	config = bpf_map_lookup_elem(&sockets, &zero);
 	accept_virtual_mac(ctx, config);
 	// The fast path reads the tag separately. If the value were kept across the fast path, the verifier would
 	// verify that code once for tagged frames and once for untagged frames.
