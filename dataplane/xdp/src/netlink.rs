@@ -5,15 +5,16 @@
 //! process. aya attaches programs with a bpf_link, which does not.
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage,
-    NetlinkPayload, Nla,
+    NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkBuffer, NetlinkMessage,
+    NetlinkPayload, Nla, Parseable, ParseableParametrized,
 };
 use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, BondAdInfo, BondAllPortActive, BondMode, BondPortState, In6AddrGenMode,
     InfoBond, InfoBondPort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
-    LinkInfo, LinkLayerType, LinkMessage, LinkXdp, MiiStatus, VlanProtocol, XdpAttached,
+    LinkHeader, LinkInfo, LinkLayerType, LinkMessage, LinkMessageBuffer, LinkXdp, MiiStatus, Stats64,
+    VlanProtocol, XdpAttached,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use std::io;
@@ -234,6 +235,30 @@ pub(crate) fn delete_link(name: &str) -> io::Result<()> {
     let mut message = LinkMessage::default();
     message.attributes.push(LinkAttribute::IfName(name.to_owned()));
     send_request(Message::DelLink(message), NLM_F_ACK).map(drop)
+}
+
+/// Decodes the payload of `RTM_NEWLINK`, without the large attributes that [`parse_link`] does not need. The library
+/// formats each of their bytes for an error message, even if there is no error.
+fn decode_link(payload: &[u8]) -> Option<LinkMessage> {
+    /// The position of `tx_dropped` in `struct rtnl_link_stats64`.
+    const TX_DROPPED_OFFSET: usize = 7 * size_of::<u64>();
+    let buffer = LinkMessageBuffer::new_checked(&payload).ok()?;
+    let mut link: LinkMessage = LinkMessage::default();
+    link.header = LinkHeader::parse(&buffer).ok()?;
+    for attribute in buffer.attributes() {
+        let attribute = attribute.ok()?;
+        link.attributes.push(match attribute.kind() {
+            libc::IFLA_AF_SPEC | libc::IFLA_STATS | libc::IFLA_MAP => continue,
+            libc::IFLA_STATS64 => {
+                let mut stats: Stats64 = Stats64::default();
+                stats.tx_dropped =
+                    u64::from_ne_bytes(*attribute.value().get(TX_DROPPED_OFFSET..)?.first_chunk()?);
+                LinkAttribute::Stats64(stats)
+            }
+            _ => LinkAttribute::parse_with_param(&attribute, link.header.interface_family).ok()?,
+        });
+    }
+    Some(link)
 }
 
 fn parse_link(message: &LinkMessage) -> KernelInterface {
@@ -468,13 +493,18 @@ fn send_request_with_ext_ack(message: Message, flags: u16) -> Result<Vec<Message
     }
 }
 
-fn parse_payload<M: NetlinkDeserializable>(bytes: &[u8]) -> Option<NetlinkPayload<M>> {
-    NetlinkMessage::<M>::deserialize(bytes).ok().map(|m| m.payload)
+fn parse_payload(bytes: &[u8]) -> Option<NetlinkPayload<Message>> {
+    let buffer = NetlinkBuffer::new_checked(bytes).ok()?;
+    if buffer.message_type() == libc::RTM_NEWLINK {
+        return Some(NetlinkPayload::InnerMessage(Message::NewLink(decode_link(buffer.payload())?)));
+    }
+    NetlinkMessage::<Message>::deserialize(bytes).ok().map(|m| m.payload)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use netlink_packet_core::Emitable;
 
     // Fails if the extended ACK text is not found after the full echoed request, or after its header if the
     // echo is capped.
@@ -490,6 +520,18 @@ mod tests {
             assert_eq!(parse_ext_ack_message(&message).as_deref(), Some("half"));
             assert_eq!(parse_ext_ack_message(&message[..30]), None);
         }
+    }
+
+    // Fails if the counter is read from another position than the library's, or if other attributes get lost.
+    #[test]
+    fn link_keeps_its_transmit_drops() {
+        let (mut link, mut stats) = (LinkMessage::default(), Stats64::default());
+        (stats.rx_dropped, stats.tx_dropped, stats.multicast) = (1, 2, 3);
+        link.attributes = vec![LinkAttribute::Stats64(stats), LinkAttribute::Mtu(1400)];
+        let mut payload = vec![0; link.buffer_len()];
+        link.emit(&mut payload);
+        let parsed = parse_link(&decode_link(&payload).unwrap());
+        assert_eq!((parsed.tx_dropped, parsed.mtu), (2, 1400));
     }
 
     // Fails if interfaces or addresses cannot be listed. Needs no privileges.
