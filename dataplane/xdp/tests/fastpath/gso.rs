@@ -6,6 +6,8 @@ use super::*;
 const NOW: Now = Now(1_000_000);
 /// The window that `TestFlow` advertises.
 const WINDOW: u32 = 0xf000;
+const PORT_FORWARD: &str = "[[destination_nat]]\nname = 'd'\ndestination = '10.2.0.2'\nprotocol = ['tcp', 'udp']\n\
+    destination_port = 53\naddress = '10.2.0.4'\nport = 5353\n";
 
 /// A node with the TC fast path and a node without it, each with the same established flow.
 struct Comparison {
@@ -174,7 +176,8 @@ fn only_correct_checksums_pass_after_gro() {
     for (is_ipv4, is_tcp, policy) in [
         (true, true, ""),
         (true, true, NAT_RULES),
-        (true, false, NAT_RULES),
+        (true, true, PORT_FORWARD),
+        (true, false, PORT_FORWARD),
         (false, true, ""),
         (false, false, ""),
     ] {
@@ -196,6 +199,19 @@ fn only_correct_checksums_pass_after_gro() {
             assert_eq!(it.send(sender, Offload::None, damaged), (0, false));
             assert_eq!(list_sessions(&it.nodes[0].1, NOW), sessions);
             it.flow.next_seq = next_seq;
+        }
+    }
+}
+
+/// Fails if a new port is missing from a complete checksum, or is added to a partial one.
+#[root_test]
+fn translated_ports_keep_checksums_valid() {
+    for is_tcp in [true, false] {
+        let mut it = Comparison::new(true, is_tcp, PORT_FORWARD);
+        for sender in [0, 1] {
+            assert_eq!(it.send(sender, Offload::Checksum, payload(333)), (1, true));
+            let complete = PacketOptions { partial_checksum: false, ..payload(333) };
+            assert_eq!(it.send(sender, Offload::None, complete), (1, true));
         }
     }
 }
