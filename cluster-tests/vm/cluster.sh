@@ -96,7 +96,11 @@ received() { $right ss -tinH 'sport = :5201' | grep -o 'bytes_received:[0-9]*' |
 transfer_continues() {
   local target=$(($(received) + 250000))
   has_progressed() { [ "$(received)" -ge $target ]; }
-  soon has_progressed && kill -0 $transfer
+  soon has_progressed && kill -0 $transfer && return
+  # By the end of the test, the hosts may have recovered.
+  $left ss -tin
+  for host in left right; do ip -n $host -statistics neighbour; done
+  false
 }
 
 # Kills the active node's daemon, and checks that the transfer survives. Sets $killed and $survivor to the node numbers.
