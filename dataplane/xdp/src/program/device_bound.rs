@@ -7,8 +7,9 @@
 //!   allocates for the submitted length, and removes `goto +0` before the rewrites without shrinking the allocation.
 //! - The JIT blinds constants (`net.core.bpf_jit_harden=2`), which it does in a copy. No padding prevents this.
 
-use super::variant;
 use crate::sys::{self, ProgramKind};
+use aya::Btf;
+use aya_obj::btf::BtfKind;
 use aya_obj::generated::bpf_insn;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -59,7 +60,12 @@ pub(super) fn load(name: &str, instructions: &[bpf_insn], kind: ProgramKind) -> 
 /// Returns true if the JIT would move every program, and this kernel is not known to handle that.
 pub(super) fn is_blinding_unsafe() -> bool {
     static HAS_FIX: OnceLock<bool> = OnceLock::new();
-    jit_blinds_constants() && !HAS_FIX.get_or_init(|| variant::kernel_function_id(KERNEL_FIX).is_some())
+    jit_blinds_constants() && !HAS_FIX.get_or_init(|| kernel_function_id(KERNEL_FIX).is_some())
+}
+
+/// Returns the BTF id of a kernel function, or `None` if the kernel does not have it. The lookup is slow.
+pub(super) fn kernel_function_id(name: &str) -> Option<u32> {
+    Btf::from_sys_fs().ok()?.id_by_type_name_kind(name, BtfKind::Func).ok()
 }
 
 /// Returns the number of `goto +0` for a program of `len` instructions. The verifier takes time to remove each one.
@@ -81,7 +87,7 @@ mod tests {
     use crate::fastpath::FastPathMaps;
     use crate::port::InterfaceInfo;
     use crate::program::XdpProgram;
-    use crate::program::variant::BuildVariant;
+    use crate::program::variant::{self, BuildVariant};
     use std::os::fd::AsRawFd;
     use tidegate_test_macros::root_test;
 

@@ -10,9 +10,7 @@
 use super::{BPF_OBJECT, device_bound};
 use crate::fastpath::FASTPATH_OBJECT;
 use crate::sys::{self, ProgramKind};
-use aya::Btf;
 use aya::maps::{Map, MapData};
-use aya_obj::btf::BtfKind;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
@@ -40,14 +38,9 @@ pub(super) struct BuildVariant {
     pub(super) has_frags: bool,
 }
 
-/// Returns the BTF id of a kernel function, or `None` if the kernel does not have it. The lookup is slow.
-pub(super) fn kernel_function_id(name: &str) -> Option<u32> {
-    Btf::from_sys_fs().ok()?.id_by_type_name_kind(name, BtfKind::Func).ok()
-}
-
 fn vlan_kfunc_btf_id() -> Option<u32> {
     static VLAN_KFUNC_BTF_ID: OnceLock<Option<u32>> = OnceLock::new();
-    *VLAN_KFUNC_BTF_ID.get_or_init(|| kernel_function_id(VLAN_TAG_KFUNC))
+    *VLAN_KFUNC_BTF_ID.get_or_init(|| device_bound::kernel_function_id(VLAN_TAG_KFUNC))
 }
 
 /// Returns true if this kernel lets an XDP program read the VLAN tag from frame metadata.
