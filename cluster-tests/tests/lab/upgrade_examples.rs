@@ -11,8 +11,17 @@ use tidegate_policy::check;
 use crate::upgrade::{NEWEST_POLICY_FORMAT, release_binaries};
 
 /// The newest cluster format of each release series.
-const RELEASE_FORMATS: [(&str, u16); 8] =
-    [("0.1.", 0), ("0.2.", 1), ("0.3.", 5), ("0.4.", 6), ("0.5.", 7), ("0.6.", 8), ("0.7.", 9), ("0.8.", 10)];
+const RELEASE_FORMATS: [(&str, u16); 9] = [
+    ("0.1.", 0),
+    ("0.2.", 1),
+    ("0.3.", 5),
+    ("0.4.", 6),
+    ("0.5.", 7),
+    ("0.6.", 8),
+    ("0.7.", 9),
+    ("0.8.", 10),
+    ("0.9.", 11),
+];
 
 fn newest_format_of(binary: &Path) -> u16 {
     let output = String::from_utf8(Command::new(binary).arg("--version").output().unwrap().stdout).unwrap();
