@@ -19,9 +19,13 @@ use_suites() {
   apt-get "${apt[@]}" -qq update
 }
 
-# Installs QEMU from bookworm-backports, unless the installed one emulates igb. Debian 12's own QEMU does not.
+# Installs QEMU, unless the installed one emulates igb. Debian 12's own QEMU does not, so it takes the backport.
 prepare_qemu() {
   [[ $(qemu-system-x86_64 -device help 2>/dev/null) != *'"igb"'* ]] || return 0
+  if ! grep -q '^VERSION_CODENAME=bookworm$' /etc/os-release; then
+    "$(dirname "${BASH_SOURCE[0]}")/../setup-packages.sh" qemu-system-x86
+    return
+  fi
   say "installing QEMU from bookworm-backports"
   use_suites bookworm bookworm-backports
   "$(dirname "${BASH_SOURCE[0]}")/../apt-get.sh" "${apt[@]}" -y -qq install --no-install-recommends \
@@ -30,7 +34,7 @@ prepare_qemu() {
 
 # Builds the root file system, $cache/root.img. It has this machine's Debian release, so that it runs this machine's binaries.
 prepare_root() {
-  local suite packages=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,libelf1,python3
+  local suite packages=iproute2,iputils-ping,ethtool,iperf3,tcpdump,procps,kmod,python3
   packages+=,nftables,ppp,pppoe,charon-systemd,strongswan-swanctl,libstrongswan-standard-plugins
   [ "$(cat "$cache/root.packages" 2>/dev/null)" != $packages ] || return 0
   say "building the Debian root file system"
