@@ -2,6 +2,7 @@
 //! its own blocks, so two nodes never allocate the same port and need not coordinate each allocation.
 
 use crate::addr::proto;
+use crate::nat_pings::FIRST_NAT_ICMP_ID;
 
 /// The lowest block from which ports and ICMP identifiers are allocated. The ports below it (0-1023) are
 /// reserved for services.
@@ -21,16 +22,15 @@ impl PortBlocks {
     /// The blocks that contain the kernel's ephemeral ports for local programs (the default
     /// `net.ipv4.ip_local_port_range`).
     const KERNEL_EPHEMERAL: PortBlocks = PortBlocks([0, 0, u64::MAX, (1 << 47) - 1]);
-    /// The block of ICMP query identifiers for NAT to one of the node's own addresses. The kernel allocates
-    /// its own identifiers upwards from 1, so the XDP program recognizes translated queries by this block.
-    const ICMP_QUERY_ID_BLOCK: PortBlocks = PortBlocks([0, 0, 0, 1 << 63]);
+    /// The blocks of ICMP query identifiers for NAT to one of the node's own addresses.
+    const ICMP_QUERY_IDS: PortBlocks = PortBlocks([0, 0, 0, u64::MAX << ((FIRST_NAT_ICMP_ID >> 8) % 64)]);
 
     /// Returns the subset of blocks that NAT can use for `protocol` on an address that local programs also
-    /// use: the `ICMP_QUERY_ID_BLOCK` block for ICMP, and otherwise the blocks outside the kernel's ephemeral port
+    /// use: `ICMP_QUERY_IDS` for ICMP, and otherwise the blocks outside the kernel's ephemeral port
     /// range.
     pub(crate) fn usable_on_local_address(self, protocol: u8) -> PortBlocks {
         let usable_word = |word_index: usize| match protocol {
-            proto::ICMP => self.0[word_index] & PortBlocks::ICMP_QUERY_ID_BLOCK.0[word_index],
+            proto::ICMP => self.0[word_index] & PortBlocks::ICMP_QUERY_IDS.0[word_index],
             _ => self.0[word_index] & !PortBlocks::KERNEL_EPHEMERAL.0[word_index],
         };
         PortBlocks(std::array::from_fn(usable_word))
@@ -123,7 +123,7 @@ mod tests {
         let usable = |protocol| PortBlocks::ALL.usable_on_local_address(protocol);
         let ephemeral_usable = [32_768, 45_000, 60_999].map(|port| usable(proto::TCP).contains_port(port));
         assert_eq!((ephemeral_usable, usable(proto::UDP).block_count()), ([false; 3], 252 - 111));
-        assert_eq!(usable(proto::ICMP).iter().collect::<Vec<_>>(), [0xff]);
+        assert_eq!(usable(proto::ICMP).iter().collect::<Vec<_>>(), Vec::from_iter(0xf0..=0xff));
         assert_eq!((PortBlocks::NONE.nth_port(7), subset.iter().collect::<PortBlocks>()), (None, subset));
     }
 }

@@ -19,6 +19,7 @@
 //! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
 //! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
 //! | 11 | Policy: `virtual_mac` in `[[group]]`; `table` in `[[uplink]]`; `aging.displace_idle`. Replication: the latter's claim, and dormant sessions. Heartbeats: the peers that are owed restored sessions. |
+//! | 12 | Policy: `mss.all_tcp = "mtu"`. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -51,7 +52,7 @@ impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
     /// The newest format that this release supports. It can also read all earlier formats.
-    pub const NEWEST: Format = Format(11);
+    pub const NEWEST: Format = Format(12);
     /// The format from which a cluster applies fair share.
     pub const FIRST_WITH_FAIR_SHARE: Format = Format(7);
     /// The format from which session records carry the session's uplink.

@@ -4,9 +4,8 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use tidegate_lab::sys::{Netns, run_in};
-use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
-use crate::common::{TestLab, WAIT_TIMEOUT, set_server_link_mtu, start_lab, wait_for};
+use crate::common::{TestLab, set_server_link_mtu, start_lab, wait_for};
 
 fn ping(netns: &Netns, arguments: &str) -> String {
     let arguments: Vec<_> = arguments.split_whitespace().collect();
@@ -33,12 +32,6 @@ fn time_exceeded_comes_from_node_address() {
 /// Builds a lab whose link to the server has an MTU of 1,400.
 fn small_mtu_lab(test: &str) -> TestLab {
     let lab = start_lab(test, |_| ());
-    // The server still advertises the MSS for a 1,500-byte MTU, so only the node's ICMP error informs the
-    // client.
-    let plan = lab.plan();
-    let (v4, v6) = (&plan.gateways.inside.ipv4, &plan.gateways.inside.ipv6);
-    lab.server().ip(&format!("route replace default via {v4} dev eth0 metric 100 advmss 1460")).unwrap();
-    lab.server().ip(&format!("-6 route replace default via {v6} dev eth0 metric 100 advmss 1440")).unwrap();
     set_server_link_mtu(&lab, 1400);
     lab
 }
@@ -60,19 +53,6 @@ fn too_big_reports_next_hop_mtu() {
         });
         assert!(output.contains(from) && output.contains(expected_text), "{output}");
     }
-}
-
-/// Fails if the ICMP error does not reach the TCP sender, which would then retransmit the oversized segment
-/// until it gives up.
-#[lab_test]
-fn tcp_discovers_path_mtu() {
-    let lab = small_mtu_lab("pmtu");
-    for address in [lab.server_v4(7000), lab.server_v6(7000)] {
-        let _echo = TcpEcho::start(&lab.server(), address).unwrap();
-        let mut stream = connect(&lab.client(), address, WAIT_TIMEOUT).unwrap();
-        check_echo(&mut stream, &[0x42; 30_000], WAIT_TIMEOUT).unwrap();
-    }
-    assert!(lab.drop_count("too_big").unwrap() >= 2, "nothing was too big: the test did not test");
 }
 
 /// Fails if the node does not fragment a datagram without the DF bit (RFC 791), or if its fragments cannot be

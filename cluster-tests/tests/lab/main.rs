@@ -96,6 +96,7 @@ mod upgrade;
 mod upgrade_examples;
 mod virtual_mac;
 mod vlans;
+mod wake_on_lan;
 mod wireguard;
 mod wireguard_guards;
 mod wireguard_manual;
@@ -111,6 +112,7 @@ mod smoke {
 
 mod both_hooks {
     mod asymmetric_routing;
+    mod path_mtu;
 }
 
 mod lab_itself {

@@ -218,9 +218,10 @@ fn node_and_hosts_share_uplink_address() {
             check_echo(&mut stream, &[0x42; 30_000], WAIT_TIMEOUT)
                 .unwrap_or_else(|e| panic!("{description}: {e}"));
         }
-        for from in [&client, &node] {
-            let pinged =
-                run_in(Some(from), "ping", &["-n", "-c", "1", "-W", "20", &lab.plan().server.ipv4]).unwrap();
+        // NAT keeps the client's identifier, and leaves the next one to the node.
+        for (from, id) in [(&client, "65400"), (&node, "65401")] {
+            let arguments = ["-n", "-c", "1", "-W", "20", "-e", id, &lab.plan().server.ipv4];
+            let pinged = run_in(Some(from), "ping", &arguments).unwrap();
             assert!(pinged.success, "{pinged:?}");
         }
     };

@@ -30,27 +30,19 @@ use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
 const FORMAT_0_ARCHIVE: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
 /// The newest format that added policy keys.
-pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(7);
+pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(12);
 
-/// Returns a policy that needs `NEWEST_POLICY_FORMAT`. Its limit is too high to refuse any test traffic.
+/// Returns a policy that needs `NEWEST_POLICY_FORMAT`.
 fn newest_format_policy() -> String {
-    let zone = "name = \"outside\"\n";
-    let policy = DEFAULT_POLICY.replacen(zone, &format!("{zone}limit = \"clients\"\n"), 1);
-    format!("{policy}\n[[limit]]\nname = \"clients\"\nsessions_per_source = 1000\n")
+    format!("{DEFAULT_POLICY}\n[mss]\nall_tcp = \"mtu\"\n")
 }
 
-/// Asserts that `member` refuses policies with keys of the newest format, and that it names `older_member`
-/// as the cause. A key is refused even with its default value, because the older release does not know it.
+/// Asserts that `member` refuses a policy of the newest format, and that it names `older_member` as the cause.
 fn assert_newest_keys_are_refused(member: LabMember<'_>, older_member: &str) {
     let needed_format = format!("needs cluster format version {NEWEST_POLICY_FORMAT}");
-    for policy in [newest_format_policy(), format!("{DEFAULT_POLICY}\n[limits]\nfair_share = true\n")] {
-        let refused = apply_policy(member, &policy, &[]).unwrap_err();
-        assert_eq!(refused.code, Some(4), "{refused:?}");
-        assert!(
-            refused.stderr.contains(&needed_format) && refused.stderr.contains(older_member),
-            "{refused:?}"
-        );
-    }
+    let refused = apply_policy(member, &newest_format_policy(), &[]).unwrap_err();
+    assert_eq!(refused.code, Some(4), "{refused:?}");
+    assert!(refused.stderr.contains(&needed_format) && refused.stderr.contains(older_member), "{refused:?}");
 }
 
 fn unpack_format_0(directory: &Path) {

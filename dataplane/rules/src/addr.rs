@@ -45,6 +45,14 @@ impl Addr {
         self.0 >> 120 == 0xff || (self.0 >> 28) == ((V4_MAPPED_PREFIX >> 28) | 0xe)
     }
 
+    pub fn is_ipv6_link_local(self) -> bool {
+        Ipv6Addr::from(self.0).is_unicast_link_local()
+    }
+
+    pub fn is_unique_local(self) -> bool {
+        Ipv6Addr::from(self.0).is_unique_local()
+    }
+
     pub fn to_ip(self) -> IpAddr {
         match self.to_v4() {
             Some(v4) => IpAddr::V4(Ipv4Addr::from(v4)),
@@ -79,6 +87,11 @@ impl fmt::Debug for Addr {
 pub struct Mac(pub [u8; 6]);
 
 impl Mac {
+    /// Returns true for the broadcast address and for multicast addresses.
+    pub fn is_group(self) -> bool {
+        self.0[0] & 1 != 0
+    }
+
     /// Returns the MAC address of a multicast group (RFC 1112 section 6.4, RFC 2464 section 7).
     #[inline]
     pub fn for_multicast_group(group: Addr) -> Mac {

@@ -79,6 +79,8 @@ pub struct TcpSettings {
 pub struct MssSettings {
     /// Clamps the MSS option of SYNs to this many bytes (64..65535). `None` leaves the option unchanged.
     pub all_tcp: Option<u16>,
+    /// True for `all_tcp = "mtu"`, which sets no fixed value.
+    pub fits_mtu: bool,
     /// Overrides `all_tcp` for SYNs that enter or leave a tunnel.
     pub tunnel_mss: Option<u16>,
 }

@@ -52,6 +52,8 @@ pub struct TcpPolicy {
     pub has_unchecked_rules: bool,
     /// The value to which the MSS option of SYNs is clamped (J8).
     pub mss_max: Option<u16>,
+    /// Clamp the MSS to fit the MTUs of both directions of the flow (J8).
+    pub mss_fits_mtu: bool,
     /// Like `syn_check`, for packets from a tunnel (J7).
     pub syn_check_in_tunnel: bool,
     /// MSS clamp for SYNs that enter or leave a tunnel. `None` falls back to `mss_max`. In either case, the
@@ -98,6 +100,7 @@ pub(crate) fn compile_tcp_policy(
         has_tcp_rst_rules: file.rules.iter().any(|rule| rule.enabled && rule.tcp_rst),
         has_unchecked_rules: file.rules.iter().any(|rule| rule.enabled && rule.skips_tcp_checks),
         mss_max: file.mss.all_tcp,
+        mss_fits_mtu: file.mss.fits_mtu,
         syn_check_in_tunnel: t.syn_check_in_tunnel,
         mss_tunnel: file.mss.tunnel_mss,
     })

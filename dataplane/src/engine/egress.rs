@@ -26,7 +26,7 @@ pub(in crate::engine) fn egress_for_route(
                 .map(|egress| (id, egress))
                 .ok_or(EgressError::Drop(DropReason::PortDown))
         }
-        RouteResolution::Routed { port, next_hop, egress: None } => {
+        RouteResolution::Routed { port, next_hop, egress: None, .. } => {
             Err(EgressError::AwaitNeighbour(Verdict::AwaitNeighbour { port, next_hop }))
         }
         RouteResolution::Drop(reason) => Err(EgressError::Drop(reason)),

@@ -115,7 +115,7 @@ pub struct EngineConfig {
     pub node_id: u16,
     /// The node's incarnation number, which identifies this run of the node in session IDs.
     pub incarnation: u32,
-    /// Maximum number of ICMP errors and resets that this shard sends per second.
+    /// Maximum number of "too big" errors, of other ICMP errors and of resets that this shard sends per second.
     pub icmp_errors_per_s: u32,
     /// Settings for tracking the fragments of incomplete datagrams in this shard.
     pub fragment_config: FragmentConfig,

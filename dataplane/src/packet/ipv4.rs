@@ -1,8 +1,9 @@
 //! Parses IPv4 (RFC 791) headers, options and fragment fields.
 
 use super::checksum;
+use super::icmp_type::{IcmpClass, classify_icmp_type};
 use super::network::{FragmentFields, IpHeader, reject_martian_v4};
-use crate::addr::Addr;
+use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
 
 /// Length of a header without options.
@@ -41,9 +42,16 @@ pub(super) fn parse<const MULTICAST: bool>(frame: &[u8], l3_offset: usize) -> Re
     check_options(options)?;
     let src = [h[12], h[13], h[14], h[15]];
     let dst = [h[16], h[17], h[18], h[19]];
-    reject_martian_v4::<MULTICAST>(src, dst)?;
-
     let flags = u16::from_be_bytes([h[6], h[7]]);
+    let is_icmp_error = || {
+        h[9] == proto::ICMP
+            && flags & (FLAG_MORE_FRAGMENTS | FRAGMENT_OFFSET_MASK) == 0
+            && packet
+                .get(header_len)
+                .is_some_and(|kind| matches!(classify_icmp_type(proto::ICMP, *kind), IcmpClass::Error))
+    };
+    reject_martian_v4::<MULTICAST>(src, dst, is_icmp_error)?;
+
     let fragment = FragmentFields {
         id: u32::from(u16::from_be_bytes([h[4], h[5]])),
         offset: u32::from(flags & FRAGMENT_OFFSET_MASK) * 8,

@@ -77,10 +77,24 @@ fn l4_header_len_min(protocol: u8) -> u32 {
 /// Rejects IPv4 addresses that are never forwarded: 0/8, 127/8, 169.254/16, multicast, and 240/4 including
 /// the limited broadcast (RFC 1812 sections 4.2.2.11, 5.3.7; RFC 3927; RFC 6890). If `MULTICAST` is set, the
 /// destination must be a routable multicast group instead.
-pub(super) fn reject_martian_v4<const MULTICAST: bool>(src: [u8; 4], dst: [u8; 4]) -> Result<(), DropReason> {
+///
+/// Providers and cloud tunnels number their routers from 169.254/16 and 240/4, and path MTU discovery needs the
+/// errors of these routers. An ICMP error passes only with a session, and never opens one.
+pub(super) fn reject_martian_v4<const MULTICAST: bool>(
+    src: [u8; 4],
+    dst: [u8; 4],
+    is_icmp_error: impl Fn() -> bool,
+) -> Result<(), DropReason> {
     let is_martian = |a: [u8; 4]| matches!(a, [0 | 127 | 224.., ..] | [169, 254, ..]);
     let is_invalid_dst = if MULTICAST { !is_routable_multicast(Addr::from_v4(dst)) } else { is_martian(dst) };
-    if is_martian(src) || is_invalid_dst { Err(DropReason::Martian) } else { Ok(()) }
+    let is_error_from_router = || {
+        !MULTICAST && matches!(src, [240..=255, ..] | [169, 254, ..]) && src != [255; 4] && is_icmp_error()
+    };
+    if is_martian(src) && !is_error_from_router() || is_invalid_dst {
+        Err(DropReason::Martian)
+    } else {
+        Ok(())
+    }
 }
 
 /// Rejects IPv6 addresses that are never forwarded: unspecified, loopback and IPv4-compatible (::/96),

@@ -2,9 +2,9 @@
 //
 // Decides whether a frame is for the kernel or for the workers.
 
-// ICMP queries that are translated to an address of this node use identifiers from this value up. The kernel
-// assigns its own identifiers upwards from 1.
-#define FIRST_NAT_ICMP_ID 0xff00
+// These two must match dataplane/src/nat_pings.rs.
+#define FIRST_NAT_ICMP_ID 0xf000
+#define NAT_PING_BUCKET_BITS 5
 #define DHCP_SERVER 67
 #define DHCP_CLIENT 68
 #define ROUTER_SOLICITATION 133
@@ -171,8 +171,19 @@ static __always_inline int is_for_service6(struct ipv6hdr *ip, void *end)
 	return bpf_map_lookup_elem(&services, &key) != 0;
 }
 
+// Returns true if a NAT session has an ICMP query with this identifier. `ip` is the header of the query or its reply.
+static __always_inline int is_translated_query(const struct iphdr *ip, __be16 id)
+{
+	__u32 bucket = bpf_ntohl(ip->saddr ^ ip->daddr) * 0x9e3779b1 >> (32 - NAT_PING_BUCKET_BITS);
+	// A lower identifier wraps around to an index beyond the map.
+	__u32 index = (__u32)(bpf_ntohs(id) - FIRST_NAT_ICMP_ID) << NAT_PING_BUCKET_BITS | bucket;
+	const __u64 *sessions = bpf_map_lookup_elem(&nat_pings, &index);
+
+	return sessions && *sessions;
+}
+
 // Returns true if a packet to a local IPv4 address may belong to a NAT session, because no local socket
-// expects it. ICMP queries are recognized by their identifier. Fragments cannot be classified, so they count
+// expects it. ICMP queries are looked up in `nat_pings`. Fragments cannot be classified, so they count
 // as translated. Always returns false if NAT does not use this node's addresses in the VLAN, or if the packet has
 // IP options. The caller has checked the bounds of `ip`.
 static __always_inline int may_belong_to_nat(hook_context *ctx, struct iphdr *ip, void *end, __u32 vlan)
@@ -212,11 +223,11 @@ static __always_inline int may_belong_to_nat(hook_context *ctx, struct iphdr *ip
 	if (ip->protocol != IPPROTO_ICMP || (void *)(&icmp->sequence + 1) > end)
 		return 0;
 	if (icmp->type == 0 || icmp->type == 14)
-		return bpf_ntohs(icmp->id) >= FIRST_NAT_ICMP_ID;
+		return is_translated_query(ip, icmp->id);
 	if (!is_icmp_error(icmp, end))
 		return 0;
 	if (icmp->quoted.protocol == IPPROTO_ICMP)
-		return bpf_ntohs(icmp->quoted_id) >= FIRST_NAT_ICMP_ID;
+		return is_translated_query(&icmp->quoted, icmp->quoted_id);
 	if (icmp->quoted.protocol != IPPROTO_TCP && icmp->quoted.protocol != IPPROTO_UDP)
 		return 0;
 	// Look up the tuple of a reply to the quoted packet.

@@ -117,6 +117,14 @@ struct {
 	__type(value, __u8);
 } services SEC(".maps");
 
+// The translated ICMP queries. The loader substitutes a larger map, which all interfaces share with the workers.
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, __u64);
+} nat_pings SEC(".maps");
+
 // Settings of the interface and its AF_XDP sockets, written by the daemon.
 struct port_config {
 	// The interface to which the sockets are bound.

@@ -179,7 +179,7 @@ pub(crate) fn bpf_port_number(port: PortId) -> u32 {
 }
 
 /// Maps the first `words` 64-bit words of a BPF array into memory for the lifetime of the process.
-fn mmap_bpf_array(map: Option<&Map>, words: usize) -> Result<&'static [AtomicU64], FastPathError> {
+pub(crate) fn mmap_bpf_array(map: Option<&Map>, words: usize) -> Result<&'static [AtomicU64], FastPathError> {
     let Some(Map::Array(data)) = map else { return Err(missing_map_error()) };
     let mapped = MmapOptions::new().len(words * size_of::<u64>()).map_raw(data.fd().as_fd().as_raw_fd());
     // The mapping is leaked, because there is no way to know when the last worker has stopped using it.

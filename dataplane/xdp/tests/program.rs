@@ -8,7 +8,7 @@ extern crate tidegate_test_macros;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
-use tidegate_dataplane::addr::Mac;
+use tidegate_dataplane::addr::{Addr, Mac, Tuple};
 use tidegate_xdp::fastpath::FastPathMaps;
 use tidegate_xdp::program::{LOCAL_ADDRESSES_MAX, TestRunVerdict, VirtualMacEntry, XdpProgram};
 
@@ -354,6 +354,19 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
         [udp_socket.local_addr().unwrap().port(), listener.local_addr().unwrap().port()];
     let unused_port = std::net::UdpSocket::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port();
     let id = |id: u16| ipv4_frame("10.0.0.1", 1, &[&[0, 0, 0, 0][..], &id.to_be_bytes(), &[0, 1]].concat());
+    let address = |text: &str| Addr::from(text.parse::<IpAddr>().unwrap());
+    let ping = |src_port, server| Tuple {
+        src: address("10.0.0.1"),
+        dst: address(server),
+        src_port,
+        dst_port: 0,
+        protocol: 1,
+    };
+    let pings = tidegate_xdp::program::nat_ping_table().unwrap();
+    for session in [ping(0xff07, "10.0.0.2"), ping(0xff09, "10.0.0.2"), ping(0xff0a, "10.0.0.3")] {
+        pings.add_session(&session);
+    }
+    pings.remove_session(&ping(0xff09, "10.0.0.2"));
     let fragment = {
         let mut frame = local_packet(17, 53, udp_port, 0);
         frame[14 + 6] = 0x20;
@@ -365,6 +378,9 @@ fn unclaimed_packets_to_nat_address_reach_workers() {
         ("an answer for a DHCP client", local_packet(17, 67, 68, 0)),
         ("a ping", ipv4_frame("10.0.0.1", 1, &[8, 0, 0, 0, 0xff, 1, 0, 1])),
         ("an answer to the kernel's own ping", id(7)),
+        ("an answer with an identifier that no session has", id(0xff08)),
+        ("an answer whose session has ended", id(0xff09)),
+        ("an answer from a server that the session does not ping", id(0xff0a)),
         ("an error about a program's datagram", icmp_error_quoting(17, udp_port, 0)),
         ("an error about its ping", icmp_error_quoting(1, 0x0800, 7)),
         ("another protocol", ipv4_frame("10.0.0.1", 47, &[0; 8])),

@@ -20,6 +20,7 @@ use tidegate_api::{
     ClusterRuleUsage, PolicyCheck, PolicyDetails, PolicyDiff, PolicyReload, PolicyText, ReloadRequest,
     RuleDetails,
 };
+use tidegate_config::local_broadcasts::broadcast_forward_warnings;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::diff as diff_texts;
 use tidegate_policy::FILE_BYTES_MAX;
@@ -39,6 +40,7 @@ pub(super) fn run_check(file: &Path, output: OutputFormat) -> CommandResult {
         Err(error) => ((vec![Diagnostic::from_text_error(&name, &error)], None), String::new()),
     };
     diagnostics.extend(checked.iter().flat_map(|file| port_forward_conflict_warnings(&name, file)));
+    diagnostics.extend(checked.iter().flat_map(|file| broadcast_forward_warnings(&name, file)));
     let count = |s: Severity| diagnostics.iter().filter(|d| d.severity == s).count();
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
     let ok = errors == 0;

@@ -11,6 +11,7 @@
 
 mod check;
 mod keys;
+pub mod local_broadcasts;
 pub mod local_sockets;
 mod name;
 pub mod namespace;

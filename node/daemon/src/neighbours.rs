@@ -158,7 +158,7 @@ impl<'a> NeighbourSharingScope<'a> {
                         && update.stale_neighbours.contains_key(&(port, address))
                 }
             };
-            let is_unicast_mac = mac != Mac::default() && mac.0[0] & 1 == 0;
+            let is_unicast_mac = mac != Mac::default() && !mac.is_group();
             (is_unicast_mac && !is_local_or_excluded && should_install).then_some((port, address, mac))
         };
         received.iter().take(MAX_NEIGHBOURS_PER_RESPONSE).filter_map(entry_to_install).collect()

@@ -1,6 +1,6 @@
 //! The mirror's netlink connections and event debouncing.
 
-use super::kernel::KernelTables;
+use super::kernel::{KernelLink, KernelTables};
 use super::xfrm::XfrmConnection;
 use super::{multicast, parse, sysctl};
 use crate::error::MirrorError;
@@ -128,6 +128,8 @@ impl NetlinkConnections {
             .filter(|(link, is_v4)| sysctl::are_next_hops_dead(link, *is_v4))
             .map(|(link, is_v4)| (link.ifindex, is_v4))
             .collect();
+        let ipv6_mtu = |link: &KernelLink| Some((link.ifindex, sysctl::read_ipv6_mtu(link)?));
+        kernel.ipv6_mtus = kernel.links_by_ifindex.values().filter_map(ipv6_mtu).collect();
         let addresses: Vec<_> = self.dump_handle.address().get().execute().try_collect().await?;
         kernel.addresses = addresses.iter().filter_map(parse::parse_address).collect();
 

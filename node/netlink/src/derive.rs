@@ -73,6 +73,8 @@ pub struct ForwardingState {
     /// The largest packet that each port can forward, if that is less than its interface's MTU. The mirror
     /// fills this in from its inputs.
     pub forwarding_mtus: BTreeMap<PortId, u32>,
+    /// The IPv6 MTU of each port on which it is lower than the interface's MTU.
+    pub ipv6_mtus: BTreeMap<PortId, u32>,
     /// The members of all bonds, by the member's ifindex. A change prompts a check of the ports.
     pub bond_members: BTreeMap<u32, KernelBondMember>,
     /// The directly connected networks of all interfaces, including those that are not ports.
@@ -147,6 +149,10 @@ pub(super) fn derive_forwarding_state(
         tunnel_routes,
         ports_not_forwarding: BTreeSet::new(),
         forwarding_mtus: BTreeMap::new(),
+        ipv6_mtus: port_by_ifindex
+            .iter()
+            .filter_map(|(ifindex, port)| Some((*port, *kernel.ipv6_mtus.get(ifindex)?)))
+            .collect(),
         bond_members: kernel.bond_members.clone(),
         connected_networks: kernel
             .addresses
@@ -166,6 +172,9 @@ pub fn build_snapshot(state: &ForwardingState, generation: u32) -> RouteSnapshot
     }
     for (port, mtu) in &state.forwarding_mtus {
         builder.limit_port_mtu(*port, *mtu);
+    }
+    for (port, mtu) in &state.ipv6_mtus {
+        builder.set_ipv6_mtu(*port, *mtu);
     }
     let tables = std::iter::once(&state.routes.main_table).chain(&state.routes.other_tables);
     builder.set_tables(tables.cloned().collect(), state.neighbour_macs.clone());

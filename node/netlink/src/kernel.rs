@@ -21,6 +21,8 @@ pub(super) struct KernelTables {
     /// The links whose next hops the kernel skips, each with true for IPv4 or false for IPv6. This takes effect
     /// before a dump shows the routes that the kernel has silently changed.
     pub dead_links: BTreeSet<(u32, bool)>,
+    /// The IPv6 MTUs that are lower than those of their links, by ifindex.
+    pub ipv6_mtus: BTreeMap<u32, u32>,
     /// Routing rules in order, IPv4 first.
     pub rules: Vec<KernelRule>,
     /// Multicast routes installed by a multicast routing daemon.

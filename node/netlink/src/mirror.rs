@@ -36,7 +36,7 @@ const PAUSE_RANGE: [Duration; 2] = [Duration::from_millis(1), Duration::from_mil
 /// A dump of up to this many prefixes is quick, so a change of a link and its effect on the routes are published together.
 const SMALL_TABLE_PREFIXES_MAX: usize = 1_000;
 const SMALL_TABLE_DUMP_WAIT_MAX: Duration = Duration::from_millis(50);
-/// The kernel does not announce changes of the multipath hash policy.
+/// The kernel does not announce changes of the multipath hash policy, or of an interface's IPv6 MTU.
 const SYSCTL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum delay before reconnecting.
 const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -283,9 +283,9 @@ impl KernelMirror {
                     pending.schedule_after_event(false);
                 }
                 () = self.inputs_changed.notified() => pending.schedule_after_event(false),
-                _ = poll.tick() => if sysctl::read_port_hashing() != self.kernel_tables.port_hashing {
+                _ = poll.tick() => if self.have_polled_settings_changed() {
                     lock(&self.status).changes_without_netlink_event += 1;
-                    pending.schedule_after_event(false);
+                    pending.schedule_after_event(true);
                 },
                 () = sleep_until(due) => {
                     self.reread(std::mem::take(&mut pending), &connections, &mut routes).await?;
@@ -298,6 +298,14 @@ impl KernelMirror {
                 }
             }
         }
+    }
+
+    fn have_polled_settings_changed(&self) -> bool {
+        let state: Arc<ForwardingState> = self.update_sender.borrow().forwarding_state.clone();
+        sysctl::read_port_hashing() != self.kernel_tables.port_hashing
+            || state.ports.iter().any(|port| {
+                port.link.as_ref().and_then(sysctl::read_ipv6_mtu) != state.ipv6_mtus.get(&port.id).copied()
+            })
     }
 
     fn handle_event(
@@ -441,6 +449,7 @@ fn next_reconnect_backoff(previous: Duration, uptime: Duration) -> Duration {
 fn is_same_forwarding_state(a: &ForwardingState, b: &ForwardingState) -> bool {
     a.port_infos == b.port_infos
         && a.forwarding_mtus == b.forwarding_mtus
+        && a.ipv6_mtus == b.ipv6_mtus
         && a.port_hashing == b.port_hashing
         && a.routes == b.routes
         && a.uplink_routes == b.uplink_routes

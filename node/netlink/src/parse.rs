@@ -134,10 +134,35 @@ pub(super) fn parse_neighbour(message: &NeighbourMessage) -> Option<((u32, IpAdd
     );
     let stale = message.header.state == NeighbourState::Stale;
     let is_static = matches!(message.header.state, NeighbourState::Permanent | NeighbourState::Noarp);
-    let neighbour = mac.filter(|m| usable && *m != Mac::default() && m.0[0] & 1 == 0).map(|mac| Neighbour {
+    // Only the operator may direct a unicast address to many hosts. The kernel's own broadcast entries are `Noarp`.
+    let is_allowed = |mac: &Mac| !mac.is_group() || message.header.state == NeighbourState::Permanent;
+    let neighbour = mac.filter(|m| usable && *m != Mac::default() && is_allowed(m)).map(|mac| Neighbour {
         mac,
         stale,
         is_static,
     });
     Some(((message.header.ifindex, address), neighbour))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails if a host could attract broadcasts through ARP, or if the kernel's own broadcast entries are used.
+    #[test]
+    fn only_permanent_entries_may_have_a_group_address() {
+        use NeighbourState::{Noarp, Permanent, Reachable};
+        for mac in [[0xff; 6], [3, 0xbf, 0, 0, 0, 1]] {
+            let is_used = |state| {
+                let mut message = NeighbourMessage::default();
+                message.header.state = state;
+                message.attributes = vec![
+                    NeighbourAttribute::Destination(NeighbourAddress::Inet([10, 0, 0, 9].into())),
+                    NeighbourAttribute::LinkLocalAddress(mac.into()),
+                ];
+                parse_neighbour(&message).unwrap().1.is_some()
+            };
+            assert_eq!([Permanent, Noarp, Reachable].map(is_used), [true, false, false]);
+        }
+    }
 }

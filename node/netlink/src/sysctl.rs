@@ -1,4 +1,4 @@
-//! The kernel settings that affect the choice of a next hop.
+//! The kernel settings that affect forwarding.
 
 use super::kernel::KernelLink;
 use tidegate_dataplane::route::PortHashing;
@@ -28,6 +28,11 @@ pub(super) fn are_next_hops_dead(link: &KernelLink, is_v4: bool) -> bool {
         read_setting(&format!("{family}/conf/{name}/ignore_routes_with_linkdown")).is_some_and(|it| it != 0)
     };
     !link.admin_up || !link.oper_up && (ignores_routes(&link.name) || is_v4 && ignores_routes("all"))
+}
+
+/// Returns the link's IPv6 MTU if it is lower than the link's own.
+pub(super) fn read_ipv6_mtu(link: &KernelLink) -> Option<u32> {
+    read_setting(&format!("ipv6/conf/{}/mtu", link.name)).filter(|mtu| *mtu < link.mtu)
 }
 
 /// Changes strict reverse-path filtering to loose on an interface. The kernel would otherwise drop the node's own

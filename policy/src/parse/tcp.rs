@@ -93,6 +93,26 @@ fn parse_time_wait(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
 pub(crate) fn parse_mss(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> MssSettings {
     let Some((at, table)) = root.subtable_with_offset("mss", r) else { return MssSettings::default() };
     let section = TomlSection::open(table, at, "[mss]".into(), MSS_KEYS, r);
-    let mut bytes = |key| section.integer(key, r).map(|bytes| bytes as u16);
-    MssSettings { all_tcp: bytes("all_tcp"), tunnel_mss: bytes("tunnel") }
+    let mut settings = MssSettings::default();
+    match section.get("all_tcp").map(|value| (value, value.get_ref())) {
+        None => {}
+        Some((_, DeValue::String(text))) if text == "mtu" => {
+            section.record_required_cluster_format(12, "all_tcp", r);
+            settings.fits_mtu = true;
+        }
+        Some((_, DeValue::Integer(_))) => {
+            settings.all_tcp = section.integer("all_tcp", r).map(|bytes| bytes as u16);
+        }
+        Some((value, _)) => {
+            let message = format!(
+                "`all_tcp` in [mss] is {}, not an integer from 64 to 65535 or \"mtu\"",
+                describe_type(value)
+            );
+            let help =
+                "write a number of bytes without quotes, or \"mtu\" to fit the MTU of each flow's routes";
+            r.error(start_offset(value), message, help.to_string());
+        }
+    }
+    settings.tunnel_mss = section.integer("tunnel", r).map(|bytes| bytes as u16);
+    settings
 }

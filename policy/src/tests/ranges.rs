@@ -195,6 +195,11 @@ fn j8_mss_range_is_enforced() {
     let all_tcp = |f: &PolicyFile| f.mss.all_tcp.map_or(0, u32::from);
     assert_range(|v| format!("[mss]\nall_tcp = {v}\n"), 64, 65_535, all_tcp);
     assert_eq!(parse_policy("[mss]").unwrap().mss.all_tcp, None);
+    let format = |value: &str| {
+        let file = parse_policy(&format!("[mss]\nall_tcp = {value}"))?;
+        Some((file.mss.fits_mtu, file.key_needing_newest_format.map(|key| key.min_cluster_format)))
+    };
+    assert_eq!(["'mtu'", "1400", "'1400'"].map(format), [Some((true, Some(12))), Some((false, None)), None]);
 }
 
 /// Fails if a bound is off by one, or if an unset default does not leave the protocol timeout in effect.

@@ -2,13 +2,28 @@
 
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
+use crate::engine::limits::RateLimit;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, Frame, ShardState};
 use crate::packet;
 use crate::packet::build::IcmpErrorKind;
 use crate::packet::{L4, Packet, ParseOptions, build};
-use crate::route::{PortId, RouteKey, RouteSnapshot};
+use crate::route::{NextHop, PortId, RouteKey, RouteSnapshot};
 use crate::time::Now;
+
+/// Each kind of reply has its own rate, so that a rejected stream cannot starve path MTU discovery or resets.
+pub(super) struct ErrorReplyLimits {
+    too_big: RateLimit,
+    pub(super) resets: RateLimit,
+    other_errors: RateLimit,
+}
+
+impl ErrorReplyLimits {
+    pub(super) fn new(rate_per_s: u32) -> ErrorReplyLimits {
+        let limit: RateLimit = RateLimit::new(rate_per_s);
+        ErrorReplyLimits { too_big: limit, resets: limit, other_errors: limit }
+    }
+}
 
 impl Forwarder {
     /// Answers a packet with a TCP RST or an ICMP unreachable, subject to the rate limit. Used for `reject`
@@ -28,7 +43,7 @@ impl Forwarder {
             };
             return self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
         }
-        if !self.error_reply_rate_limit.try_acquire(now) {
+        if !self.error_reply_limits.resets.try_acquire(now) {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
@@ -61,8 +76,8 @@ impl Forwarder {
     }
 
     /// Sends a rate-limited ICMP error out of the packet's ingress interface, to the neighbour that sent the
-    /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f). Sends nothing if the interface has no
-    /// address of the packet's family.
+    /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f). Sends nothing if neither the node nor a
+    /// group on the interface has an address of the packet's family.
     pub(in crate::engine) fn send_icmp_error(
         &mut self,
         state: &mut ShardState,
@@ -72,16 +87,12 @@ impl Forwarder {
         kind: IcmpErrorKind,
         now: Now,
     ) {
-        let default_source: Option<Addr> = state
-            .routes
-            .port(port)
-            .and_then(|info| if packet.is_v4 { info.icmp_source_v4 } else { info.icmp_source_v6 });
-        let (Some(default_source), Some((own_mac, sender_mac))) =
-            (default_source, reply_src_and_dst_macs(&state.routes, data, port))
-        else {
-            return;
+        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, port) else { return };
+        let limit: &mut RateLimit = match kind {
+            IcmpErrorKind::FragmentationNeeded { .. } => &mut self.error_reply_limits.too_big,
+            _ => &mut self.error_reply_limits.other_errors,
         };
-        if !self.error_reply_rate_limit.try_acquire(now) {
+        if !limit.try_acquire(now) {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
@@ -89,20 +100,39 @@ impl Forwarder {
         let mut packet: Packet = *packet;
         packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
         let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
-        let gateway: Option<Addr> = state
-            .routes
-            .reply_hop(&key, key.src, |candidate| candidate.id == port)
-            .and_then(|hop| hop.gateway);
-        let source: Addr = state
-            .routes
-            .interface_address_towards(&key, port, gateway.unwrap_or(key.dst))
-            .unwrap_or(default_source);
+        let Some(source) = self.icmp_error_source(&state.routes, &key, port, now) else { return };
         if self
             .outbox
             .push(port, |out| build::icmp_error(out, data, &packet, kind, own_mac, sender_mac, source))
         {
             state.counters.icmp_errors_sent += 1;
         }
+    }
+
+    /// Returns the source address of an error to `key.dst`. This is the node's own address, unless only its group has
+    /// one in the next hop's subnet. Providers would then filter the node's address, which is usually private.
+    pub(in crate::engine) fn icmp_error_source(
+        &self,
+        routes: &RouteSnapshot,
+        key: &RouteKey,
+        port: PortId,
+        now: Now,
+    ) -> Option<Addr> {
+        let hop: Option<&NextHop> = routes.reply_hop(key, key.src, |candidate| candidate.id == port);
+        let next_hop: Addr = hop.and_then(|hop| hop.gateway).unwrap_or(key.dst);
+        let own: Option<Addr> = routes.interface_address_towards(key, port, next_hop);
+        // A link-local gateway does not show which subnet is valid beyond the link, but the destination does.
+        let is_subnet_known: bool = hop.is_some() && !next_hop.is_ipv6_link_local();
+        let target: Addr = if is_subnet_known { next_hop } else { key.dst };
+        let Some(shared) = self.virtual_addresses.nearest_address(port, target, now) else { return own };
+        let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
+        let is_own_valid: bool = match is_subnet_known {
+            true => is_on_link(next_hop),
+            false => {
+                own.is_some_and(|own| is_on_link(own) && (!own.is_unique_local() || shared.is_unique_local()))
+            }
+        };
+        if is_own_valid { own } else { Some(shared) }
     }
 }
 

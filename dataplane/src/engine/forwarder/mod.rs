@@ -6,6 +6,7 @@
 //! | `session_packet` | The steps for a packet that has a session |
 //! | `new_flow` | The decision for a flow's first packet, which changes no state |
 //! | `setup` | Acting on that decision: refusals, limits and session creation |
+//! | `logged_denials` | Logging a denied flow only once |
 //! | `predict` | Reporting that decision to `explain` |
 //! | `ipsec` | The kernel's IPsec policies |
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
@@ -37,6 +38,7 @@ mod fragments;
 pub(super) mod gateway;
 mod icmp_errors;
 mod ipsec;
+mod logged_denials;
 mod multicast;
 mod multicast_peers;
 mod nat;
@@ -72,7 +74,6 @@ use crate::engine::forwarder::reevaluate::RuleHits;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
-use crate::engine::limits::RateLimit;
 use crate::engine::{EngineConfig, EngineError, PacketOutbox, SynCookieSecret};
 use crate::fragment::FragmentCache;
 
@@ -101,7 +102,8 @@ pub struct Forwarder {
     /// Packet captures and drop watchers. `None` if there are none, and temporarily while a tapped packet is
     /// processed.
     pub(in crate::engine) taps: Option<Box<Taps>>,
-    pub(in crate::engine) error_reply_rate_limit: RateLimit,
+    error_reply_limits: error_replies::ErrorReplyLimits,
+    logged_denials: logged_denials::LoggedDenials,
     syn_cookie_secret: SynCookieSecret,
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
@@ -133,7 +135,8 @@ impl Forwarder {
             rule_hits: RuleHits::default(),
             recent_drops: RecentDrops::default(),
             taps: None,
-            error_reply_rate_limit: RateLimit::new(config.icmp_errors_per_s),
+            error_reply_limits: error_replies::ErrorReplyLimits::new(config.icmp_errors_per_s),
+            logged_denials: logged_denials::LoggedDenials::default(),
             syn_cookie_secret: SynCookieSecret { key: config.hash_key, time_slot: 0 },
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),

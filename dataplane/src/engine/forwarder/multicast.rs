@@ -6,7 +6,7 @@
 //! the template. Every node of a cluster receives the packets, but only the template's owner forwards them
 //! (`docs/internals/multicast.md`).
 
-use crate::addr::{Mac, Tuple, proto};
+use crate::addr::{Addr, Mac, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::ipsec::requires_ipsec;
 use crate::engine::forwarder::new_flow::FirstPacketEgress;
@@ -379,7 +379,7 @@ impl Forwarder {
         packet::rewrite::prepare_for_next_hop(frame.data_mut(), &ctx.packet, Mac::default(), dst_mac);
         let mut last_unfragmented: Option<Egress> = None;
         for port in leaves.iter() {
-            let Some(egress) = multicast_egress(&state.routes, port, dst_mac) else {
+            let Some(egress) = multicast_egress(&state.routes, port, ctx.packet.tuple.dst, dst_mac) else {
                 state.count_drop(DropReason::PortDown);
                 continue;
             };
@@ -438,7 +438,8 @@ fn count_forwarded_packet(counters: &mut EngineCounters, ctx: &PacketContext) {
     counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
 }
 
-fn multicast_egress(routes: &RouteSnapshot, port: PortId, dst_mac: Mac) -> Option<Egress> {
+fn multicast_egress(routes: &RouteSnapshot, port: PortId, group: Addr, dst_mac: Mac) -> Option<Egress> {
     let info = routes.port(port).filter(|info| info.up)?;
-    Some(Egress { port, dst_mac, src_mac: info.mac, mtu: info.mtu, zone: info.zone, is_relay: false })
+    let mtu: u32 = routes.ipv6_mtu_towards(port, group).map_or(info.mtu, |mtu| mtu.min(info.mtu));
+    Some(Egress { port, dst_mac, src_mac: info.mac, mtu, zone: info.zone, is_relay: false })
 }

@@ -151,7 +151,7 @@ impl Forwarder {
         observe(FlowStep::SourceAccepted);
         let (route, scope): (RouteResolution, RouteScope) = route_first_packet(state, ctx, now);
         let (port, next_hop, egress) = match route {
-            RouteResolution::Routed { port, next_hop, egress } => (port, next_hop, egress),
+            RouteResolution::Routed { port, next_hop, egress, .. } => (port, next_hop, egress),
             RouteResolution::Drop(reason) => return Err(Refusal::Unroutable(reason)),
         };
         observe(FlowStep::Route { port, next_hop });

@@ -284,7 +284,7 @@ impl Forwarder {
     }
 
     fn send_reset(&mut self, state: &mut ShardState, reset: &TcpReset, egress: &Egress, now: Now) {
-        if self.error_reply_rate_limit.try_acquire(now) {
+        if self.error_reply_limits.resets.try_acquire(now) {
             self.queue_reset(state, reset, egress);
         } else {
             state.counters.error_replies_rate_limited += 1;

@@ -7,7 +7,7 @@ use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::rewrite::NatRewrite;
 use crate::packet::{self, L4, Packet};
-use crate::route::{Egress, RouteSnapshot, TUNNEL_PORT};
+use crate::route::{Egress, TUNNEL_PORT};
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -28,9 +28,8 @@ impl Forwarder {
     ) -> Verdict {
         packet::rewrite::prepare_for_next_hop(frame.data_mut(), &ctx.packet, egress.src_mac, egress.dst_mac);
         if let L4::Tcp(segment) = &ctx.packet.l4_info
-            && let (Some(mss), Some(policy)) = (segment.mss, &state.policy)
-            && let Some(max_mss) =
-                mss_limit(policy.tcp(), &state.routes, ctx, egress).filter(|max_mss| *max_mss < mss)
+            && let Some(mss) = segment.mss
+            && let Some(max_mss) = mss_limit(state, ctx, (slot, direction), egress).filter(|it| *it < mss)
         {
             packet::rewrite::clamp_mss(frame.data_mut(), &ctx.packet, segment, max_mss);
             // The session shows the value that the receiver saw.
@@ -123,20 +122,25 @@ impl Forwarder {
 /// Returns the MSS clamp for a SYN on this path (J8), or `None` if there is none. If the path enters or
 /// leaves a VPN tunnel, the MSS is also clamped to fit the tunnel MTU, because the hosts of a site-to-site
 /// VPN are unaware of the tunnel. The same applies to an interface that forwards less than its link's MTU.
-fn mss_limit(tcp: &TcpPolicy, routes: &RouteSnapshot, ctx: &PacketContext, egress: &Egress) -> Option<u16> {
+fn mss_limit(
+    state: &ShardState,
+    ctx: &PacketContext,
+    (slot, direction): (SlotId, Direction),
+    egress: &Egress,
+) -> Option<u16> {
+    let (tcp, routes): (&TcpPolicy, _) = (state.policy.as_ref()?.tcp(), &state.routes);
     let (from_tunnel, to_tunnel) = (ctx.ingress_port == TUNNEL_PORT, egress.port == TUNNEL_PORT);
-    let headers_len: u16 = if ctx.packet.is_v4 { 40 } else { 60 };
-    let interface_limits = [ctx.ingress_port, egress.port]
-        .into_iter()
-        .filter_map(|port| u16::try_from(routes.mtu_limit(port)?).ok())
-        .map(|mtu| mtu.saturating_sub(headers_len));
-    if !from_tunnel && !to_tunnel {
-        return interface_limits.chain(tcp.mss_max).min();
-    }
-    let ingress_tunnel_mtu =
-        from_tunnel.then(|| routes.tunnel_to(ctx.packet.tuple.src)).flatten().map(|tunnel| tunnel.mtu);
-    let egress_tunnel_mtu = u16::try_from(egress.mtu).ok().filter(|_| to_tunnel);
-    let tunnel_limits =
-        ingress_tunnel_mtu.into_iter().chain(egress_tunnel_mtu).map(|mtu| mtu.saturating_sub(headers_len));
-    tunnel_limits.chain(interface_limits).chain(tcp.mss_tunnel.or(tcp.mss_max)).min()
+    let route_back = || state.router().current_route(slot, direction.opposite()).resolution;
+    let mtus: [Option<u32>; 5] = [
+        routes.mtu_limit(ctx.ingress_port),
+        routes.mtu_limit(egress.port),
+        from_tunnel.then(|| routes.tunnel_to(ctx.packet.tuple.src)).flatten().map(|tunnel| tunnel.mtu.into()),
+        (to_tunnel || tcp.mss_fits_mtu).then_some(egress.mtu),
+        tcp.mss_fits_mtu.then(|| routes.mtu_of(route_back())).flatten(),
+    ];
+    let headers_len: u32 = if ctx.packet.is_v4 { 40 } else { 60 };
+    let fitting_mss =
+        mtus.into_iter().flatten().min().and_then(|mtu| mtu.saturating_sub(headers_len).try_into().ok());
+    let configured_mss = tcp.mss_tunnel.filter(|_| from_tunnel || to_tunnel).or(tcp.mss_max);
+    fitting_mss.into_iter().chain(configured_mss).min()
 }

@@ -277,7 +277,11 @@ impl Forwarder {
         }
         self.count_rule_hit(&decision, now);
         self.recent_drops.set_pending_policy_denial(ctx, to_zone, out_port, &decision, reason);
-        if decision.should_log {
+        let tuple_hash = || {
+            let (key, is_low_to_high) = ctx.packet.tuple.key_and_forward_flag();
+            state.sessions.hash(&key) ^ u64::from(is_low_to_high)
+        };
+        if decision.should_log && self.logged_denials.record(tuple_hash(), now) {
             state.reporter().push_session_event(EngineEvent::Refused(RefusedFlow {
                 refused_at: now,
                 action: decision.action,

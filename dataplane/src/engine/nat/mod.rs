@@ -39,6 +39,7 @@ use crate::full_cone::TransportEndpoint;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
 use crate::nat::{ReplyIndex, ReplyIndexPosition, SessionLocation};
+use crate::nat_pings::NatPingTable;
 use crate::packet::rewrite::NatRewrite;
 use crate::port_blocks::PortBlocks;
 use crate::route::RouteSnapshot;
@@ -62,6 +63,7 @@ pub(in crate::engine) struct NatState {
     reply_index: Arc<ReplyIndex>,
     /// Holds the counts of the ports that each host uses.
     limit_state: Arc<SharedLimitState>,
+    pub(in crate::engine) ping_table: NatPingTable,
     /// Secret, and the same on all workers.
     usual_port_seed: u64,
     quarantine: NatTupleQuarantine,
@@ -104,6 +106,7 @@ impl NatState {
             rules: None,
             reply_index,
             limit_state,
+            ping_table: NatPingTable(&[]),
             usual_port_seed: SipHasher13::new_with_keys(config.hash_key[0], config.hash_key[1])
                 .hash(b"usual port"),
             quarantine: NatTupleQuarantine::default(),

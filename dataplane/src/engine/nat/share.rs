@@ -57,6 +57,7 @@ impl NatState {
             let own_block_flag: u8 = if is_in_own_blocks { count_flag::NAT_PORT_IN_OWN_BLOCKS } else { 0 };
             sessions.cold_mut_keep_offloaded(slot).counted_in |= count_flag::NAT_PORT | own_block_flag;
             self.change_port_counts(sessions, slot, nat_tuple, CountChange::Add);
+            self.ping_table.add_session(nat_tuple);
         }
     }
 
@@ -64,6 +65,7 @@ impl NatState {
     pub(super) fn uncount_port(&self, sessions: &mut Sessions, slot: SlotId, nat_tuple: &Tuple) {
         if sessions.cold_lines(slot).counted_in & count_flag::NAT_PORT != 0 {
             self.change_port_counts(sessions, slot, nat_tuple, CountChange::Remove);
+            self.ping_table.remove_session(nat_tuple);
             sessions.cold_mut_keep_offloaded(slot).counted_in &=
                 !(count_flag::NAT_PORT | count_flag::NAT_PORT_IN_OWN_BLOCKS);
         }

@@ -3,12 +3,18 @@
 use crate::engine::ShardState;
 use crate::engine::packet_context::PacketContext;
 use crate::nat::ReplyIndex;
+use crate::nat_pings::NatPingTable;
 use crate::port_blocks::PortBlocks;
 use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::TranslatedDestination;
 
 impl ShardState {
+    /// Sets the table that the XDP programs read. Call this before the first session.
+    pub fn set_nat_ping_table(&mut self, table: NatPingTable) {
+        self.nat.ping_table = table;
+    }
+
     /// Sets the reply index shared with the node's other workers. Call this before installing the first
     /// policy.
     pub fn set_shared_reply_index(&mut self, reply_index: Arc<ReplyIndex>) {

@@ -195,6 +195,38 @@ fn icmp_errors_are_rate_limited() {
     assert_eq!(lab.engine.shard_state.counters().error_replies_rate_limited, 200 - sent as u64);
 }
 
+// Fails if a flood of one kind of reply suppresses another kind, or if a kind has no limit.
+#[test]
+fn each_kind_of_reply_has_its_own_rate() {
+    let mut lab = EngineLab::new(POLICY, 1000);
+    lab.set_routes(RoutingSetup { inside_mtu: 1400, ..RoutingSetup::default() });
+    let expiring = ipv4(CLIENT, SERVER, 1, proto::UDP, Some(6), &udp(true, 4000, 53, 10)[34..]);
+    for frame in [expiring, tcp(true, 4000, 23, SYN, 1000, 0, 0), udp(true, 4000, 53, 1450)] {
+        let is_answered = |_: &u32| {
+            lab.verdict(OUT, frame.clone());
+            lab.engine.forwarder.outbox().packets_to_transmit().count() == 1
+        };
+        assert_eq!((0..200).filter(is_answered).count(), 10);
+    }
+}
+
+// Fails if each packet of a denied flow is logged, if another flow or a later repeat is not, or if drops are missed.
+#[test]
+fn denied_flow_is_logged_once_in_ten_seconds() {
+    let mut lab = EngineLab::new(&format!("[log]\ndefault_deny = true\n{POLICY}"), 1000);
+    let mut records_after = |wait_ms, port| {
+        lab.wait_ms(wait_ms);
+        assert_eq!(drop_reason(lab.verdict(IN, udp(false, port, 53, 10))), DropReason::PolicyDefault);
+        let mut records = 0;
+        lab.engine
+            .shard_state
+            .take_events(|event| records += u32::from(matches!(event, EngineEvent::Refused(_))));
+        records
+    };
+    let packets = [(0, 4000), (0, 4000), (0, 4001), (9_990, 4000), (10, 4000), (0, 4000)];
+    assert_eq!(packets.map(|(wait_ms, port)| records_after(wait_ms, port)), [1, 0, 1, 0, 1, 0]);
+}
+
 #[test]
 fn missing_route_sends_icmp_unreachable() {
     // Fails if a packet without a route is dropped silently.

@@ -122,3 +122,27 @@ fn j9_errors_never_end_tcp_session() {
     let error = icmp_error(SERVER, CLIENT, 3, 3, &never_sent);
     assert_eq!(drop_reason(lab.verdict(IN, error)), DropReason::IcmpErrorUnmatched);
 }
+
+// Fails if the errors of routers with special addresses are dropped, or if those addresses can send anything else.
+#[test]
+fn j9_only_matching_errors_pass_from_link_local_and_reserved_sources() {
+    let mut lab = EngineLab::new(&POLICY.replace("from = \"outside\"", "from = \"any\""), 1000);
+    let quoted = open_udp_session(&mut lab);
+    for router in ["169.254.77.2", "240.0.0.1", "255.255.255.254"] {
+        assert_eq!(lab.verdict(IN, icmp_error(router, CLIENT, 3, 4, &quoted)), Verdict::Transmit(OUT));
+        let unrelated = icmp_error(router, CLIENT, 3, 4, &udp(true, 4001, 53, 20));
+        assert_eq!(drop_reason(lab.verdict(IN, unrelated)), DropReason::IcmpErrorUnmatched);
+        for other in
+            [echo(router, SERVER, false, 1), ipv4(router, SERVER, 64, proto::UDP, Some(6), &quoted[34..])]
+        {
+            assert_eq!(drop_reason(lab.verdict(IN, other)), DropReason::Martian);
+        }
+    }
+    for source in ["255.255.255.255", "224.0.0.1", "127.0.0.1", "0.0.0.1"] {
+        assert_eq!(
+            drop_reason(lab.verdict(IN, icmp_error(source, CLIENT, 3, 4, &quoted))),
+            DropReason::Martian
+        );
+    }
+    lab.only_session();
+}

@@ -1,5 +1,6 @@
 //! Tests for virtual addresses: the replies that the active node sends, and that a standby sends none.
 
+mod error_source;
 mod sharing;
 mod virtual_mac;
 

@@ -9,7 +9,7 @@ use crate::route::{
     IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TableId,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 
 const DISTINCT_ROUTE_MTUS_MAX: usize = 254;
@@ -32,6 +32,7 @@ impl SnapshotBuilder {
             routing_digest: 0,
             ports: Vec::new(),
             mtu_limited_ports: BTreeSet::new(),
+            ipv6_mtus: BTreeMap::new(),
             source_addresses_by_port: Vec::new(),
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
@@ -69,6 +70,13 @@ impl SnapshotBuilder {
             info.mtu = info.mtu.min(forwarding_mtu);
             self.0.mtu_limited_ports.insert(port);
         }
+        self
+    }
+
+    /// Lowers the MTU of an interface for IPv6 only. The value counts as one of the distinct MTUs of routes.
+    pub fn set_ipv6_mtu(&mut self, port: PortId, mtu: u32) -> &mut Self {
+        self.register_route_mtu(mtu);
+        self.0.ipv6_mtus.insert(port, mtu);
         self
     }
 

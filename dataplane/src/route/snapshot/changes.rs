@@ -29,6 +29,7 @@ impl RouteSnapshot {
             });
         let affects_egresses: bool = affects_paths
             || self.ports != old.ports
+            || self.ipv6_mtus != old.ipv6_mtus
             || self.ipsec_policies != old.ipsec_policies
             || self.port_hashing != old.port_hashing
             || self.local_addresses != old.local_addresses

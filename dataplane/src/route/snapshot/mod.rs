@@ -69,6 +69,8 @@ pub enum RouteResolution {
         next_hop: Addr,
         /// The handle to cache in the session, if the next hop is resolved.
         egress: Option<EgressId>,
+        /// The route's MTU or the interface's IPv6 MTU, whichever applies and is lower.
+        route_mtu: Option<u32>,
     },
     /// There is no usable route. The packet must be dropped with this reason.
     Drop(DropReason),
@@ -93,6 +95,8 @@ pub struct RouteSnapshot {
     ports: Vec<Option<PortInfo>>,
     /// The interfaces whose link has a larger MTU than the node can forward.
     mtu_limited_ports: BTreeSet<PortId>,
+    /// The IPv6 MTUs that are lower than those of their links.
+    ipv6_mtus: BTreeMap<PortId, u32>,
     /// The addresses of each interface with their prefix lengths, in the kernel's order of preference.
     pub(super) source_addresses_by_port: Vec<Vec<IpNet>>,
     pub(super) tables: Vec<RouteTable>,
@@ -223,14 +227,27 @@ impl RouteSnapshot {
             return RouteResolution::Drop(DropReason::PortDown);
         }
         let next_hop = hop.gateway.unwrap_or(dst);
+        let route_mtu: Option<u32> = hop.mtu.into_iter().chain(self.ipv6_mtu_towards(port, dst)).min();
         let egress = match port {
             TUNNEL_PORT => self.tunnel_egress(next_hop, dst),
             _ => self
                 .neighbours
                 .index_of(&((port, next_hop), None))
-                .map(|index| self.egress_id(index, hop.mtu)),
+                .map(|index| self.egress_id(index, route_mtu)),
         };
-        RouteResolution::Routed { port, next_hop, egress }
+        RouteResolution::Routed { port, next_hop, egress, route_mtu }
+    }
+
+    /// Returns the interface's IPv6 MTU if `dst` is an IPv6 address, and that MTU is lower than the link's.
+    #[inline]
+    pub fn ipv6_mtu_towards(&self, port: PortId, dst: Addr) -> Option<u32> {
+        if dst.is_v4() { None } else { self.ipv6_mtus.get(&port).copied() }
+    }
+
+    /// Returns the largest packet that fits a route and its interface, even if the next hop is unresolved.
+    pub fn mtu_of(&self, route: RouteResolution) -> Option<u32> {
+        let RouteResolution::Routed { port, route_mtu, .. } = route else { return None };
+        Some(self.port(port)?.mtu.min(route_mtu.unwrap_or(u32::MAX)))
     }
 
     /// Returns the egress handle for a host behind a tunnel. The tunnel MTU applies only on the node that

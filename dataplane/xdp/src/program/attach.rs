@@ -119,7 +119,7 @@ impl XdpProgram {
                 }
             }
         }
-        attach_fd(device, self.selected_build_fd().map_err(std::io::Error::other)?, XdpMode::Driver)
+        attach_fd(device, self.selected_build_fd(), XdpMode::Driver)
     }
 
     /// Commits to this program by releasing the XDP program that it replaced. After this,
@@ -142,7 +142,7 @@ impl XdpProgram {
         if let Some(program) = &self.tc_program {
             return program.attach(device);
         }
-        attach_fd(device, self.selected_build_fd()?, XdpMode::Driver)
+        attach_fd(device, self.selected_build_fd(), XdpMode::Driver)
             .map_err(|netlink_error| attach_error(device, netlink_error))
     }
 

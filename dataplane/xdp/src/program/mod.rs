@@ -20,6 +20,7 @@ mod detach;
 mod device_bound;
 pub(crate) mod fastpath;
 mod mode;
+mod nat_pings;
 mod tc_mode;
 mod variant;
 mod virtual_macs;
@@ -30,6 +31,7 @@ pub use detach::detach;
 pub(crate) use detach::{detach_from_device, detach_from_vlan_interfaces, detach_tc, detach_xdp};
 pub use mode::{Hook, SERVICE_LINK_ALIAS};
 pub(crate) use mode::{TcModeReason, kernel_crash_risk, native_mode_blocker, tc_mode_advantage};
+pub use nat_pings::nat_ping_table;
 pub use virtual_macs::{VirtualMacEntries, VirtualMacEntry};
 
 use crate::error::PortError;
@@ -41,7 +43,7 @@ use crate::sys;
 use crate::tc::TcHook;
 use addresses::AddressMaps;
 use aya::maps::{Array, Map, PerCpuArray};
-use aya::programs::{ProgramFd, ProgramInfo, Xdp};
+use aya::programs::{ProgramFd, ProgramInfo};
 use aya::{Ebpf, EbpfLoader};
 use config::{CONFIG_LEN, ProgramConfig};
 use std::collections::BTreeSet;
@@ -137,12 +139,14 @@ pub enum TestRunVerdict {
 #[derive(Debug)]
 pub struct XdpProgram {
     bpf: Ebpf,
+    /// The basic build, which has neither the fast path nor access to VLAN metadata.
+    basic_program_fd: OwnedFd,
     counters: Arc<ProgramCounters>,
     /// `None` in native mode.
     tc_program: Option<TcProgram>,
     /// The optional features of the attached build of the XDP program.
     build_variant: BuildVariant,
-    /// The attached build, or `None` if that is the basic build in `bpf`.
+    /// The attached build, or `None` if that is the basic build.
     program_variant_fd: Option<OwnedFd>,
     /// A loaded copy of the attached program, which the next `replace_in_place` attaches.
     spare_program_fd: Option<OwnedFd>,
@@ -168,7 +172,9 @@ impl XdpProgram {
     /// Loads the program with the given local addresses, without attaching it.
     pub fn load(local_addresses: &BTreeSet<IpAddr>) -> Result<XdpProgram, PortError> {
         let mut bpf = EbpfLoader::new().load(BPF_OBJECT).map_err(|e| to_load_error(&e))?;
-        load_into_kernel(&mut bpf)?;
+        let kind = sys::ProgramKind::Xdp { ifindex: None, has_frags: false };
+        let basic_program_fd = variant::load_with_maps(BPF_OBJECT, PROGRAM_NAME, kind, |name| bpf.map(name))
+            .map_err(|e| to_load_error(&e))?;
         let counters = bpf.take_map(COUNTERS_MAP_NAME).ok_or_else(|| missing_map_error(COUNTERS_MAP_NAME))?;
         let counters = Arc::new(ProgramCounters { counter_map: counters, pair_drops: AtomicU64::new(0) });
         let local_maps = AddressMaps {
@@ -187,6 +193,7 @@ impl XdpProgram {
         };
         let mut program = XdpProgram {
             bpf,
+            basic_program_fd,
             counters,
             tc_program: None,
             build_variant: BuildVariant::default(),
@@ -234,8 +241,7 @@ impl XdpProgram {
         frame: &mut Vec<u8>,
         first_buffer_len: Option<u32>,
     ) -> io::Result<TestRunVerdict> {
-        match sys::test_run_xdp(self.selected_build_fd().map_err(io::Error::other)?, frame, first_buffer_len)?
-        {
+        match sys::test_run_xdp(self.selected_build_fd(), frame, first_buffer_len)? {
             XDP_PASS => Ok(TestRunVerdict::Passed),
             XDP_DROP => Ok(TestRunVerdict::Dropped),
             XDP_REDIRECT => Ok(TestRunVerdict::Redirected),
@@ -297,18 +303,8 @@ impl XdpProgram {
     }
 
     /// Returns the descriptor of the build that is attached, or that would be attached.
-    fn selected_build_fd(&self) -> Result<BorrowedFd<'_>, PortError> {
-        self.program_variant_fd.as_ref().map_or_else(|| self.basic_program_variant_fd(), |fd| Ok(fd.as_fd()))
-    }
-
-    /// Returns the descriptor of the basic build, which has neither the fast path nor access to VLAN
-    /// metadata.
-    fn basic_program_variant_fd(&self) -> Result<BorrowedFd<'_>, PortError> {
-        let program: Option<&Xdp> = self.bpf.program(PROGRAM_NAME).and_then(|p| p.try_into().ok());
-        program.and_then(|p| p.fd().ok()).map(AsFd::as_fd).ok_or_else(|| PortError::LoadFailed {
-            reason: "the program is not loaded".into(),
-            permission_denied: false,
-        })
+    fn selected_build_fd(&self) -> BorrowedFd<'_> {
+        self.program_variant_fd.as_ref().unwrap_or(&self.basic_program_fd).as_fd()
     }
 }
 
@@ -380,18 +376,6 @@ fn find_loaded_program(id: u32) -> Option<ProgramInfo> {
     aya::programs::loaded_programs().filter_map(Result::ok).find(|p| p.id() == id)
 }
 
-fn load_into_kernel(bpf: &mut Ebpf) -> Result<(), PortError> {
-    let program: &mut Xdp = bpf
-        .program_mut(PROGRAM_NAME)
-        .ok_or_else(|| PortError::LoadFailed {
-            reason: format!("the BPF object has no program named {PROGRAM_NAME}"),
-            permission_denied: false,
-        })?
-        .try_into()
-        .map_err(|e: aya::programs::ProgramError| to_load_error(&e))?;
-    sys::load_despite_signals(|| program.load()).map_err(|e| to_load_error(&e))
-}
-
 fn missing_map_error(name: &str) -> PortError {
     PortError::LoadFailed {
         reason: format!("the BPF object has no map named {name}"),
@@ -411,7 +395,7 @@ fn to_load_error(e: &(dyn std::error::Error + 'static)) -> PortError {
             reason = format!("{reason}: {text}");
         }
         if let Some(io) = e.downcast_ref::<io::Error>() {
-            permission_denied |= matches!(io.raw_os_error(), Some(libc::EPERM | libc::EACCES));
+            permission_denied |= io.kind() == io::ErrorKind::PermissionDenied;
         }
         source = e.source();
     }

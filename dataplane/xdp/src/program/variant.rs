@@ -1,13 +1,13 @@
-//! Loads the builds of the XDP program that aya cannot load. One build reads the VLAN tag from frame
+//! Loads the builds of the XDP program. Besides the basic build, one reads the VLAN tag from frame
 //! metadata, where veth keeps it (`bpf_xdp_metadata_rx_vlan_tag`, Linux 6.8). Another contains the fast path
 //! (Linux 5.18), and a third does both. Each of these can be loaded for multi-buffer frames (Linux 5.18), and
 //! a fourth build adds only that feature to the basic program.
 //!
-//! The metadata build is bound to its interface and calls a kfunc by BTF id. The fast-path build shares maps
+//! The metadata build is bound to its interface and calls a kfunc by BTF id. Every build shares maps
 //! with the programs on other interfaces. aya supports none of this, so this module parses the objects with
 //! `aya_obj` and loads them with a direct `bpf` system call.
 
-use super::{BPF_OBJECT, device_bound};
+use super::{BPF_OBJECT, device_bound, nat_pings};
 use crate::fastpath::FASTPATH_OBJECT;
 use crate::sys::{self, ProgramKind};
 use aya::maps::{Map, MapData};
@@ -70,6 +70,8 @@ pub(super) fn load_with_maps<'p>(
 ) -> io::Result<OwnedFd> {
     let mut object = aya_obj::Object::parse(object).map_err(io::Error::other)?;
     let declared_maps = object.maps.clone();
+    let ping_map: &Map = nat_pings::shared_map()?;
+    let find_map = |name: &str| if name == nat_pings::MAP_NAME { Some(ping_map) } else { find_map(name) };
     let resolve_map = |(name, definition)| Some((String::as_str(name), map_fd(find_map(name)?)?, definition));
     let maps: Option<Vec<(&str, RawFd, &aya_obj::Map)>> = declared_maps.iter().map(resolve_map).collect();
     let maps = maps.ok_or_else(|| io::Error::other("internal error: a required BPF map is missing"))?;

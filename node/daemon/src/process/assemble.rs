@@ -73,7 +73,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Rate limit for ICMP errors and TCP resets, across all workers.
+/// Rate limit for "too big", for other ICMP errors and for TCP resets, each across all workers.
 const ERROR_REPLIES_PER_S: u32 = 1_000;
 /// Capacity of the event queue from the workers to the control plane. Excess events are dropped and counted.
 const EVENT_QUEUE_CAPACITY: usize = 4_096;
@@ -443,6 +443,10 @@ fn build_engines(
         engine.shard_state.set_has_session_watcher(config.exports_all_sessions());
         engine.shard_state.set_shared_limit_state(limit_state.clone());
         engine.shard_state.set_shared_reply_index(reply_index.clone());
+        // Without this table no port opens, and the ports report the cause.
+        if let Some(table) = tidegate_xdp::program::nat_ping_table() {
+            engine.shard_state.set_nat_ping_table(table);
+        }
         if let Some(memory) = fastpath.memory() {
             engine.shard_state.attach_fastpath(memory);
         }

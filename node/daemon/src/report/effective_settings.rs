@@ -58,8 +58,9 @@ pub(crate) fn effective_settings(file: &PolicyFile, is_fair_share_available: boo
     add("tcp", "sequence_check", sequence_check.to_string());
     add("tcp", "rst_sequence_check", rst_sequence_check.to_string());
     add("tcp", "syn_check_in_tunnel", syn_check_in_tunnel.to_string());
-    let MssSettings { all_tcp, tunnel_mss } = file.mss;
-    add("mss", "all_tcp", all_tcp.map_or("unset (no clamping)".to_owned(), |b| format!("{b} bytes")));
+    let MssSettings { all_tcp, fits_mtu, tunnel_mss } = file.mss;
+    let without_number = if fits_mtu { "mtu" } else { "unset (no clamping)" };
+    add("mss", "all_tcp", all_tcp.map_or(without_number.to_owned(), |b| format!("{b} bytes")));
     add("mss", "tunnel", tunnel_mss.map_or("unset (same as all_tcp)".to_owned(), |b| format!("{b} bytes")));
     let LogSettings { log_default_deny } = file.log_settings;
     add("log", "default_deny", log_default_deny.to_string());

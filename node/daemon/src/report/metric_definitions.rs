@@ -254,8 +254,8 @@ metrics_by_topic! {
         route_generation();
         /// Times the daemon reread all kernel tables because netlink events were lost.
         route_resyncs_total();
-        /// Changes of `fib_multipath_hash_policy` that the daemon found by polling, because netlink does not
-        /// report them.
+        /// Changes of `fib_multipath_hash_policy` or of an interface's IPv6 MTU that the daemon found by polling,
+        /// because netlink does not report them.
         route_audit_finds_total();
         /// Neighbour resolution requests to the kernel. The result is `requested` (to resolve a missing
         /// neighbour), `confirmed` (to refresh a stale neighbour), `left_out` (suppressed as a repeat or by

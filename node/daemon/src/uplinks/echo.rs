@@ -9,6 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::LazyLock;
 use tidegate_dataplane::addr::proto;
+use tidegate_dataplane::nat_pings::FIRST_NAT_ICMP_ID;
 use tidegate_dataplane::packet::checksum::{fold_and_complement, ones_complement_sum, pseudo_header_sum};
 use tidegate_netlink::UplinkHop;
 use tokio::net::UdpSocket;
@@ -20,8 +21,6 @@ const TC_PRIO_INTERACTIVE: u32 = 6;
 const HOP_LIMIT: u8 = 64;
 /// The ICMP header and a token.
 const MESSAGE_BYTES: usize = 16;
-/// NAT to the node's own addresses uses the identifiers from this one up.
-const FIRST_NAT_IDENTIFIER: u16 = 0xff00;
 
 /// Follows each message, so that the workers recognise the replies to a virtual address.
 pub(crate) static PROBE_MARK: LazyLock<[u8; 8]> = LazyLock::new(rand::random);
@@ -57,7 +56,7 @@ impl Pinger {
         // On Linux, this option is the same for both families.
         sender.bind_device_by_index_v4(NonZeroU32::new(hop.ifindex))?;
         sender.set_priority(TC_PRIO_INTERACTIVE)?;
-        let identifier = rand::random_range(1..FIRST_NAT_IDENTIFIER);
+        let identifier = rand::random_range(1..FIRST_NAT_ICMP_ID);
         let receiver = Socket::new(domain, Type::RAW.nonblocking(), Some(icmp))?;
         receiver.attach_filter(&identifier_filter(identifier, hop.gateway.is_ipv6()))?;
         Ok(Pinger {

@@ -57,9 +57,10 @@ crate::table_keys! {
     /// `[mss]` clamps the TCP maximum segment size (MSS). Tidegate can lower the MSS in a packet, but never
     /// raises it.
     pub(crate) const MSS_KEYS (unsupported_keys: &["gre_in", "gre_out"]) {
-        /// Maximum MSS in every SYN and SYN-ACK, in bytes.
-        "all_tcp": Integer(64, 65_535), Implied("no clamping");
-        /// Maximum MSS for connections through a VPN tunnel of the [gateway](#gateway), overriding `all_tcp`.
+        /// Maximum MSS in every SYN and SYN-ACK, in bytes. `"mtu"` fits the MSS to the
+        /// [MTU of the flow's routes](../operating/interfaces.md#narrow-links), and needs cluster format 12.
+        "all_tcp": AnyOf(&[Integer(64, 65_535), Keywords(&["mtu"])]), Implied("no clamping");
+        /// Maximum MSS for connections through a VPN tunnel of the [gateway](#gateway), overriding a number in `all_tcp`.
         /// Whatever the value, the MSS is also clamped to fit the tunnel MTU.
         "tunnel": Integer(64, 65_535), Implied("the value of `all_tcp`"), format 1;
     }

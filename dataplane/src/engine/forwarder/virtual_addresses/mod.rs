@@ -72,6 +72,19 @@ impl VirtualAddressState {
         self.entries_for_address(address).find(|(_, entry)| entry.port == port)
     }
 
+    /// Returns the routable virtual address on `port` that has the longest prefix in common with `target`. Prefers
+    /// the groups for which this node is active.
+    pub(super) fn nearest_address(&self, port: PortId, target: Addr, now: Now) -> Option<Addr> {
+        let candidates = self.configured.addresses.iter().filter(|entry| {
+            entry.port == port
+                && entry.address.is_v4() == target.is_v4()
+                && !entry.address.is_ipv6_link_local()
+        });
+        let nearest =
+            candidates.min_by_key(|entry| (!self.is_active(entry, now), entry.address.0 ^ target.0));
+        nearest.map(|entry| entry.address)
+    }
+
     /// Returns the event for an echo reply that answers one of this node's uplink probes.
     #[cold]
     pub(super) fn probe_reply(&self, frame: &[u8], packet: &Packet) -> Option<EngineEvent> {

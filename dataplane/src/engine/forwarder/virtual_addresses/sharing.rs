@@ -147,7 +147,9 @@ impl Forwarder {
                 *walk = InvitationWalk { cursor: 0, resume_at_ms: now.0 + pause_ms, pause_ms };
                 return;
             };
-            if self.virtual_addresses.balancing_group(port) != Some(group)
+            // An invitation to a broadcast or multicast address would also move the hosts of the other node.
+            if host.is_group()
+                || self.virtual_addresses.balancing_group(port) != Some(group)
                 || self.invite(state, port, host, now)
             {
                 walk.cursor = next;

@@ -59,14 +59,14 @@ fn share_counts_only_own_port_blocks() {
 
 #[test]
 fn share_applies_to_node_with_all_blocks() {
-    // Fails if a node that may use all blocks applies no share, or overlooks that ICMP has only one block on
+    // Fails if a node that may use all blocks applies no share, or overlooks that ICMP has only 16 blocks on
     // an interface address.
     let policy = format!("{POLICY}\n[[source_nat]]\nname = \"all\"\naddress = \"interface\"");
-    let mut lab = EngineLab::new(&policy, 1000);
-    for id in 1..=192 {
+    let mut lab = EngineLab::new(&policy, 10_000);
+    for id in 1..=3072 {
         assert_eq!(lab.verdict(OUT, echo(CLIENT, SERVER, false, id)), Verdict::Transmit(IN), "{id}");
     }
-    assert_eq!(drop_reason(lab.verdict(OUT, echo(CLIENT, SERVER, false, 193))), DropReason::FairShare);
+    assert_eq!(drop_reason(lab.verdict(OUT, echo(CLIENT, SERVER, false, 3073))), DropReason::FairShare);
     assert_eq!(lab.verdict(OUT, echo("10.1.0.3", SERVER, false, 1)), Verdict::Transmit(IN));
 }
 

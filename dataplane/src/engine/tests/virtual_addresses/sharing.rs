@@ -144,3 +144,16 @@ fn probe_replies_do_not_postpone_invitations() {
     node.receive(OUT, &probe_reply(OUT, GATEWAY));
     assert_ne!(frames_to(&mut node, CLIENT_MAC, 1_000), []);
 }
+
+// Fails if a permanent neighbour entry for a group address makes the standby invite the hosts of both nodes.
+#[test]
+fn standby_never_invites_a_broadcast_neighbour() {
+    for (mac, is_invited) in [(HOST_MAC, true), (BROADCAST_MAC, false)] {
+        let (mut node, _) = sharing_node(Some(mac));
+        node.lab.set_routes(RoutingSetup { server_port: OUT, server_mac: mac, ..RoutingSetup::default() });
+        let frames = frames_to(&mut node, mac, 120_000);
+        let claims_gateway =
+            |(_, frame): &(PortId, Vec<u8>)| frame[13] == 6 && frame[28..32] == [10, 1, 0, 254];
+        assert_eq!(frames.iter().any(claims_gateway), is_invited, "{mac}");
+    }
+}

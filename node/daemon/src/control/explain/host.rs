@@ -120,7 +120,7 @@ fn describe_host_route(node: &Node, host: Addr) -> Vec<ExplainStep> {
         )];
     }
     let (port, next_hop, egress) = match routes.resolve_route(&RouteKey::between(host, host, None), 0) {
-        RouteResolution::Routed { port, next_hop, egress } => {
+        RouteResolution::Routed { port, next_hop, egress, .. } => {
             (port, next_hop, egress.and_then(|id| routes.resolve_egress(id)))
         }
         RouteResolution::Drop(reason) => {

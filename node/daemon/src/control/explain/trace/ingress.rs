@@ -10,7 +10,7 @@ use tidegate_dataplane::route::{PortId, RouteKey, RouteResolution};
 impl FlowTracer<'_> {
     /// Builds a resolution for an explicitly given ingress interface, in place of the reverse route lookup.
     pub(super) fn route_for_given_ingress(port: PortId) -> RouteResolution {
-        RouteResolution::Routed { port, next_hop: Addr::default(), egress: None }
+        RouteResolution::Routed { port, next_hop: Addr::default(), egress: None, route_mtu: None }
     }
 
     pub(super) fn fail_no_reverse_route(
