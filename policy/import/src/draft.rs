@@ -55,9 +55,18 @@ pub(crate) struct DraftTcp {
     pub(crate) rst_sequence_check: Option<bool>,
 }
 
+/// The value of `mss.all_tcp`.
+#[derive(Clone, Copy, Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum DraftMssLimit {
+    Bytes(u32),
+    /// The keyword `"mtu"`.
+    Keyword(&'static str),
+}
+
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DraftMss {
-    pub(crate) all_tcp: u32,
+    pub(crate) all_tcp: DraftMssLimit,
 }
 
 #[derive(Clone, Debug, Default, Serialize)]

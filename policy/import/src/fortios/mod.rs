@@ -8,6 +8,7 @@
 //! | `session_ttl`, `timers` | Convert per-port timeouts and global timers |
 //! | `zones` | Converts zones and interfaces |
 //! | `admin_access`, `trusted_hosts` | Determine which of the firewall's own services each zone may reach |
+//! | `host_services` | Reports the firewall's other services, such as DHCP, as blocked |
 //! | `addresses`, `services`, `terms`, `vips`, `pools` | Resolve the objects that policies refer to |
 //! | `factory_services` | Defines the services that a file may use without defining them |
 //! | `host_lists` | Groups FQDN addresses, threat feeds and Internet services into address lists |
@@ -26,6 +27,7 @@ mod dos_policies;
 mod factory_services;
 mod filters;
 mod host_lists;
+mod host_services;
 mod keys;
 mod limits;
 mod not_imported;
@@ -159,6 +161,7 @@ fn convert_vdom(
     let unsupported_filters: Vec<UnsupportedFilter> =
         filters::read_filters(vdom, &zones, options.permit_without_inspection, &mut out);
     admin_access::write_zones(vdom, release, &zones, &unsupported_filters, &mut services, &mut out);
+    host_services::report_blocked_services(vdom, &zones, &mut out);
     reverse_path::write_reverse_path_checks(vdom, &zones, &mut out);
     let mut limits: LimitWriter<'_> =
         LimitWriter::new(vdom, dos_policies::read_zone_limits(vdom, &zones, &policies, &mut out), &mut out);

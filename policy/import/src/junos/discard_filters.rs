@@ -6,16 +6,23 @@ use super::super::draft::{DraftRule, DraftTerm};
 use super::super::prefixes::parse_prefix;
 use super::super::report::TrafficEffect;
 use super::applications::MAX_TERMS_PER_APPLICATION;
+use super::dhcp::DHCPV6_SERVICE;
 use super::filters::{FILTER_STATEMENTS, address_family, find_definition, has_only, has_only_values};
 use super::policies::RuleWriter;
 use super::terms::{PROTOCOLS_WITH_PORTS, is_icmp, parse_port_range, parse_protocol};
 use super::tree::{ConfigTree, StatementId};
 use crate::draft::format_port_range;
 use ipnet::IpNet;
-use tidegate_rules::{ApplicationTerm, NODE_SERVICES, NodeServicePorts, PREDEFINED_APPLICATIONS};
+use tidegate_rules::addr::proto;
+use tidegate_rules::{ApplicationTerm, NODE_SERVICES, NodeServicePorts, PREDEFINED_APPLICATIONS, PortRange};
 
 /// The lowest port that source NAT assigns in Junos.
 const FIRST_NAT_PORT: u16 = 1024;
+const DHCPV6_TERMS: &[ApplicationTerm] = &[ApplicationTerm {
+    protocol: proto::UDP,
+    source_ports: PortRange::ALL,
+    destination_ports: PortRange { first: 547, last: 547 },
+}];
 
 /// The conditions on one endpoint of a packet. An empty list matches everything.
 #[derive(Default, PartialEq)]
@@ -123,7 +130,11 @@ impl DiscardFilter {
                         || far.ports.iter().any(|(first, last)| *first <= ports.last && ports.first <= *last))
             })
         };
-        let services = PREDEFINED_APPLICATIONS.iter().map(|it| (it.name, it.terms)).chain(node_services);
+        let services = PREDEFINED_APPLICATIONS
+            .iter()
+            .map(|it| (it.name, it.terms))
+            .chain(node_services)
+            .chain([(DHCPV6_SERVICE, DHCPV6_TERMS)]);
         services.filter(move |(_, terms)| terms.iter().any(may_discard)).map(|(name, _)| name)
     }
 

@@ -85,7 +85,13 @@ static FORWARDING_OPTIONS: DispositionTable = &[
         NO_EFFECT_ON_PERMITTED_TRAFFIC,
     ),
     ("hash-key enhanced-hash-key load-balance", ROUTING),
-    ("dhcp-relay helpers", NotImported("DHCP relay and UDP helpers are not imported")),
+    (
+        "dhcp-relay helpers",
+        NotImported(
+            "DHCP relay and UDP helpers are not imported. A DHCP relay on the nodes also needs `dhcp-server` in the \
+             `services` of the server's zone",
+        ),
+    ),
     ("storm-control-profiles", USED_BY_REFERENCE),
 ];
 static ROUTING_OPTIONS: DispositionTable = &[

@@ -2,24 +2,30 @@
 
 use super::super::draft::{DraftPolicy, DraftService};
 use super::super::report::{ImportReport, TrafficEffect};
+use super::dhcp::{DHCP_SERVICE, DHCPV6_SERVICE, DhcpListeners, is_dhcp_client};
+use super::interfaces::LogicalInterfaces;
 use super::restrictions::Restriction;
-use super::system_services::is_service_disabled;
-use super::tree::{ConfigTree, StatementId};
+use super::system_services::{is_partial_export, is_service_disabled};
+use super::tree::{ConfigTree, ROOT, StatementId};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 
 const HOST_INBOUND_KEYWORD: &str = "host-inbound-traffic";
 const NO_SSH_REMARK: &str = "No zone allows SSH: with this policy, you can log in to a node only on its console \
     or through an interface that is not a [[port]]";
+const POSSIBLE_DHCP_SERVER_REASON: &str = "the import cannot tell whether the firewall is a DHCP server or relay in \
+    the listed zones, so requests are blocked. To allow them, add the listed service to the zone's `services`";
+const UNKNOWN_SERVICE_REASON: &str = "the import does not know this service of the firewall itself, so the service \
+    is blocked. To allow it, add its port or an [[application]] to the zone's `services`";
 
 /// Maps Junos system services and protocols to Tidegate names. An empty name means that Tidegate always
 /// permits the traffic.
 const JUNOS_TO_TIDEGATE_SERVICE_NAMES: [(&str, &str); 24] = [
     ("bfd", "bfd"),
     ("bgp", "bgp"),
-    ("bootp", ""),
-    ("dhcp", ""),
-    ("dhcpv6", ""),
+    ("bootp", DHCP_SERVICE),
+    ("dhcp", DHCP_SERVICE),
+    ("dhcpv6", DHCPV6_SERVICE),
     ("dns", "dns"),
     ("ftp", "ftp"),
     ("http", "http"),
@@ -43,38 +49,43 @@ const JUNOS_TO_TIDEGATE_SERVICE_NAMES: [(&str, &str); 24] = [
 /// The entries of [`JUNOS_TO_TIDEGATE_SERVICE_NAMES`] that `protocols all` includes. `system-services all` includes the others.
 const SERVICES_IN_PROTOCOLS_ALL: [&str; 9] =
     ["bfd", "bgp", "igmp", "ndp", "ospf", "ospf3", "pim", "router-discovery", "vrrp"];
+/// The daemons without a Tidegate name that `system-services all` and `protocols all` include.
+const UNKNOWN_SYSTEM_SERVICES: [&str; 4] = ["finger", "netconf", "xnm-clear-text", "xnm-ssl"];
+const UNKNOWN_PROTOCOLS: [&str; 8] = ["dvmrp", "ldp", "msdp", "pgm", "rip", "ripng", "rsvp", "sap"];
 
 /// A Tidegate service name and a Junos address family name.
 type ServiceAndFamily = (&'static str, &'static str);
 
-/// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos. Returns
-/// the statements that were read, each with the reason why it was not imported, or an empty string if it was.
+/// Writes the services of all zones. A zone without `host-inbound-traffic` gets none, as in Junos.
+#[expect(clippy::too_many_arguments)]
 pub(super) fn write_zone_services(
     tree: &ConfigTree<'_>,
     root: StatementId,
     zones: &BTreeMap<String, String>,
+    units: &LogicalInterfaces<'_>,
     filters: &[Restriction],
     ipv4_only: bool,
     draft: &mut DraftPolicy,
     report: &mut ImportReport,
-) -> Vec<(StatementId, String)> {
+) {
     let zone_nodes: Vec<StatementId> =
         tree.active_children_at(root, &["security", "zones", "security-zone"]).collect();
     let interfaces = |zone: StatementId| tree.active_children_at(zone, &["interfaces"]);
-    let blocks = |zone: StatementId| {
-        std::iter::once(zone)
-            .chain(interfaces(zone))
-            .filter_map(|at| tree.find_active_path(at, &[HOST_INBOUND_KEYWORD]))
-    };
+    let dhcp_listeners: [DhcpListeners<'_>; 2] = DhcpListeners::find(tree, root, units);
     let mut has_ssh: bool = false;
-    let mut statuses = Vec::new();
     for zone in zone_nodes {
-        blocks(zone).for_each(|block| record_import_statuses(tree, block, &mut statuses));
         let zone_block = tree.find_active_path(zone, &[HOST_INBOUND_KEYWORD]);
+        let unserved_dhcp = || dhcp_listeners.iter().filter(|it| !it.zones.contains(tree.word(zone)));
+        for listeners in unserved_dhcp().filter(|it| it.may_have_other_zones) {
+            report_possible_dhcp_server(tree, root, zone, listeners.service, ipv4_only, report);
+        }
         // An interface's block overrides the zone's block. Tidegate has no per-interface services, so use the
         // intersection of all interfaces.
         let allowed_services = |block: Option<StatementId>| {
-            block.map_or(BTreeSet::new(), |block| permitted_services(tree, block, ipv4_only))
+            let mut allowed =
+                block.map_or(BTreeSet::new(), |block| permitted_services(tree, block, ipv4_only));
+            allowed.retain(|(service, _)| unserved_dhcp().all(|it| it.service != *service));
+            allowed
         };
         let interface_services = || {
             interfaces(zone).map(|interface| {
@@ -119,7 +130,33 @@ pub(super) fn write_zone_services(
     if !has_ssh && !draft.zones.is_empty() {
         report.remarks.insert(0, NO_SSH_REMARK.to_owned());
     }
-    statuses
+}
+
+/// Reports a DHCP service as blocked if the zone admits it on an interface that is not a DHCP client.
+fn report_possible_dhcp_server(
+    tree: &ConfigTree<'_>,
+    root: StatementId,
+    zone: StatementId,
+    service: &str,
+    ipv4_only: bool,
+    report: &mut ImportReport,
+) {
+    let block_of = |at: StatementId| tree.find_active_path(at, &[HOST_INBOUND_KEYWORD]);
+    let interfaces = || tree.active_children_at(zone, &["interfaces"]);
+    let admitting_block: Option<StatementId> = interfaces()
+        .filter(|interface| !is_dhcp_client(tree, root, tree.word(*interface)))
+        .filter_map(|interface| block_of(interface).or(block_of(zone)))
+        .chain(block_of(zone).filter(|_| interfaces().next().is_none()))
+        .find(|block| permitted_services(tree, *block, ipv4_only).iter().any(|(name, _)| *name == service));
+    if let Some(block) = admitting_block {
+        let label: String = format!("{service} (zone {})", tree.word(zone));
+        report.add_finding(
+            tree.line(block),
+            POSSIBLE_DHCP_SERVER_REASON,
+            TrafficEffect::PermitSkipped,
+            Some(&label),
+        );
+    }
 }
 
 /// Returns the permitted source prefixes of each service: all addresses of each address family in which no
@@ -156,9 +193,9 @@ fn allowed_sources(
 /// Returns the address families in which a system service or protocol of Junos runs.
 fn service_address_families(name: &str, ipv4_only: bool) -> &'static [&'static str] {
     match (name, ipv4_only) {
-        ("ospf3", true) => &[],
-        ("ospf3", false) => &["inet6"],
-        ("ospf", _) | (_, true) => &["inet"],
+        ("ospf3" | "dhcpv6", true) => &[],
+        ("ospf3" | "dhcpv6", false) => &["inet6"],
+        ("ospf" | "bootp" | "dhcp", _) | (_, true) => &["inet"],
         (_, false) => &["inet", "inet6"],
     }
 }
@@ -197,22 +234,59 @@ fn permitted_services(
     &found - &except
 }
 
-fn record_import_statuses(
+/// Reports the services that `host-inbound-traffic` permits and that have no Tidegate name. Returns the
+/// statements that were read, each with the reason why it was not imported, or an empty string if it was.
+pub(super) fn report_unknown_services(
     tree: &ConfigTree<'_>,
-    block: StatementId,
-    statuses: &mut Vec<(StatementId, String)>,
-) {
-    statuses.push((block, String::new()));
-    for service in tree.active_children(block).flat_map(|kind| tree.active_children(kind)) {
-        let word = tree.word(service);
-        if !["all", "any-service"].contains(&word)
-            && !JUNOS_TO_TIDEGATE_SERVICE_NAMES.iter().any(|(name, _)| *name == word)
-        {
-            let reason = format!(
-                "the import does not know service `{word}`, so the service is blocked. To allow it, define \
-                 an [[application]] and add it to the zone's `services`"
-            );
-            statuses.push((service, reason));
+    root: StatementId,
+    report: &mut ImportReport,
+) -> Vec<(StatementId, String)> {
+    let mut statuses: Vec<(StatementId, String)> = Vec::new();
+    for zone in tree.active_children_at(root, &["security", "zones", "security-zone"]) {
+        let blocks = std::iter::once(zone)
+            .chain(tree.active_children_at(zone, &["interfaces"]))
+            .filter_map(|at| tree.find_active_path(at, &[HOST_INBOUND_KEYWORD]));
+        let mut blocked: BTreeMap<&str, u32> = BTreeMap::new();
+        for block in blocks {
+            statuses.push((block, String::new()));
+            for kind in tree.statements_at(block, &[]) {
+                let is_excepted = |name: &str| tree.find_active_path(kind, &[name, "except"]).is_some();
+                for service in tree.statements_at(kind, &[]) {
+                    let names: Vec<&str> = match tree.word(service) {
+                        "all" => unknown_daemons_in_use(tree, root, tree.word(kind)),
+                        word if JUNOS_TO_TIDEGATE_SERVICE_NAMES.iter().any(|(name, _)| *name == word) => {
+                            continue;
+                        }
+                        // This includes `any-service`, which opens every port.
+                        word => vec![word],
+                    };
+                    for name in names.into_iter().filter(|name| !is_excepted(name)) {
+                        blocked.entry(name).or_insert(tree.line(service));
+                        if name == tree.word(service) {
+                            statuses.push((service, UNKNOWN_SERVICE_REASON.to_owned()));
+                        }
+                    }
+                }
+            }
+        }
+        for (name, line) in blocked {
+            let label: String = format!("{name} (zone {})", tree.word(zone));
+            report.add_finding(line, UNKNOWN_SERVICE_REASON, TrafficEffect::PermitSkipped, Some(&label));
         }
     }
+    statuses
+}
+
+/// Returns the daemons without a Tidegate name that the firewall may run, among those of `kind`, which is
+/// `protocols` or `system-services`.
+fn unknown_daemons_in_use(tree: &ConfigTree<'_>, root: StatementId, kind: &str) -> Vec<&'static str> {
+    let is_configured = |name: &str| match kind {
+        "protocols" => tree
+            .statements_at(root, &["routing-instances"])
+            .chain([root])
+            .any(|instance| tree.find_active_path(instance, &["protocols", name]).is_some()),
+        _ => tree.find_active_path(ROOT, &["system", "services", name]).is_some(),
+    };
+    let names: &[&str] = if kind == "protocols" { &UNKNOWN_PROTOCOLS } else { &UNKNOWN_SYSTEM_SERVICES };
+    names.iter().copied().filter(|name| is_partial_export(tree) || is_configured(name)).collect()
 }

@@ -14,7 +14,7 @@
 //! | `restrictions` | Denies the traffic that unconverted statements may deny |
 //! | `screens` | Converts screens and `rpf-check` to limits and reverse-path checks |
 //! | `interfaces` | Reads the zones and addresses of interfaces |
-//! | `host`, `host_policies`, `system_services` | Determine which of the firewall's own services each zone may reach |
+//! | `host`, `host_policies`, `system_services`, `dhcp` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `host_names` | Resolve address books |
 //! | `applications`, `terms`, `predefined` | Resolve applications |
 //! | `policies`, `actions` | Write the firewall rules |
@@ -25,6 +25,7 @@ mod addresses;
 mod applications;
 mod braces;
 mod commands;
+mod dhcp;
 mod discard_filters;
 mod dispositions;
 mod filters;
@@ -198,15 +199,17 @@ pub(crate) fn import(
     statuses.extend(rule_statuses);
     restrictions.extend(host_policies::find_restrictions(&tree, root));
     restrictions.extend(system_services::find_restrictions(&tree, root, &units, report));
-    statuses.extend(host::write_zone_services(
+    statuses.extend(host::report_unknown_services(&tree, root, report));
+    host::write_zone_services(
         &tree,
         root,
         &zone_names_by_junos_name,
+        &units,
         &restrictions,
         ipv4_only,
         &mut draft,
         report,
-    ));
+    );
     statuses.extend(settings::report_unsupported_settings(&tree, root, report));
     if ftp_alg_disabled && permits_any_tcp(&draft) {
         let line =

@@ -2,7 +2,7 @@
 //! `docs/reference/session-behaviour.md`), ALGs and IPv6 forwarding. Reports the settings that have no
 //! equivalent.
 
-use super::super::draft::{DraftAging, DraftMss, DraftPolicy, DraftTcp, DraftTimeWait};
+use super::super::draft::{DraftAging, DraftMss, DraftMssLimit, DraftPolicy, DraftTcp, DraftTimeWait};
 use super::super::parse_number;
 use super::super::report::{ImportReport, TrafficEffect};
 use super::interfaces::is_loopback_or_management;
@@ -80,7 +80,8 @@ fn import_flow_settings(tree: &mut ConfigTree<'_>, root: StatementId, draft: &mu
                 }
                 ("tcp-mss", "all-tcp") => {
                     let mss = tree.value_at(field, &["mss"]).map_or("", |mss| tree.word(mss));
-                    parse_number(mss, 64..=65_535).map(|all_tcp| draft.mss = Some(DraftMss { all_tcp }))
+                    parse_number(mss, 64..=65_535)
+                        .map(|mss| draft.mss = Some(DraftMss { all_tcp: DraftMssLimit::Bytes(mss) }))
                 }
                 ("aging", field) => {
                     import_ageing_option(field, &value, &mut aging).map(|()| is_configured[1] = true)

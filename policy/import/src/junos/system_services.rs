@@ -28,10 +28,14 @@ const HARMLESS_OPTIONS: &str = "root-login protocol-version ciphers macs key-exc
 /// Options that restrict the clients of a daemon wherever they are nested in its hierarchy.
 const RESTRICTING_OPTIONS: [&str; 3] = ["port", "interface", "access-list"];
 
-/// Returns true if the file shows that Junos does not run the daemon of a service. A file without
-/// `system services` is a partial export, which does not show that.
+/// Returns true if the file has no `system services`, so that it does not show which daemons run.
+pub(super) fn is_partial_export(tree: &ConfigTree<'_>) -> bool {
+    tree.find_child(ROOT, "system").and_then(|system| tree.find_child(system, "services")).is_none()
+}
+
+/// Returns true if the file shows that Junos does not run the daemon of a service.
 pub(super) fn is_service_disabled(tree: &ConfigTree<'_>, service: &str) -> bool {
-    tree.find_child(ROOT, "system").and_then(|system| tree.find_child(system, "services")).is_some()
+    !is_partial_export(tree)
         && DAEMONS
             .iter()
             .any(|(name, _, path)| *name == service && tree.find_active_path(ROOT, path).is_none())

@@ -1,7 +1,7 @@
 //! Converts a ruleset to a policy by evaluating the packets of each flow at the netfilter hooks that they
 //! traverse.
 
-use super::super::draft::{DraftMss, DraftPolicy, NameAllocator};
+use super::super::draft::{DraftPolicy, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
 use super::decisions::{FlowDecision, are_equivalent, flows_reaching_decision, intersect_accepted_flows};
 use super::encoding::IpFamily;
@@ -13,6 +13,7 @@ use super::flows::{
 use super::guards::GuardConverter;
 use super::lists::ListRegistry;
 use super::matching::{ConditionEvalContext, FlowPath, NatMappings, PacketClass};
+use super::mss::convert_clamps;
 use super::nat::NatWriter;
 use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
@@ -101,7 +102,7 @@ pub(super) fn convert_ruleset(
     let filtered = evaluate_filter_chains(&mut evaluator, context)?;
     services.extend(intersect_accepted_flows(&filtered, &input_nat_decisions, work_budget)?);
 
-    objects.draft_policy.mss = evaluator.lowest_mss.map(|all_tcp| DraftMss { all_tcp });
+    objects.draft_policy.mss = convert_clamps(&evaluator.mss_clamps, evaluator.report);
     let [transit_addresses, input_addresses] = [Hook::Forward, Hook::Input]
         .map(|hook| addresses_of_permitted_families(&mut evaluator, hook, known_families));
     let restrict_sources = |decisions: Vec<FlowDecision>, allowed: &RangeSet| -> Vec<FlowDecision> {

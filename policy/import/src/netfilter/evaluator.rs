@@ -18,8 +18,8 @@ use super::matching::{
 };
 use super::reachability::reachable_rules;
 use super::ruleset::{
-    BaseChainConfig, Chain, Hook, MatchCondition, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide, Rule,
-    Ruleset, Table, Target,
+    BaseChainConfig, Chain, Hook, MatchCondition, MssClamp, PRIORITY_DSTNAT, PRIORITY_SRCNAT, PacketSide,
+    Rule, Ruleset, Table, Target,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -27,17 +27,15 @@ use std::rc::Rc;
 /// Maximum number of flow sets remembered from log-only rules, so that later verdicts for those flows are
 /// logged. Beyond this, the oldest set is discarded.
 const MAX_LOG_RULE_FLOW_SETS: usize = 16;
-/// The MSS that replaces clamping to the path MTU. The value suits PPPoE, the usual reason for such a rule.
-const PPPOE_MSS: u32 = 1452;
 /// The cost of visiting one rule, in steps of the work budget.
 const WORK_STEPS_PER_RULE: usize = 20;
 
-/// Evaluates the chains of a ruleset, and collects findings and the MSS clamp along the way.
+/// Evaluates the chains of a ruleset, and collects findings and MSS clamps along the way.
 pub(super) struct ChainEvaluator<'w> {
     pub(super) ruleset: &'w Ruleset,
     pub(super) report: &'w mut ImportReport,
-    /// The lowest MSS that any rule sets for forwarded packets.
-    pub(super) lowest_mss: Option<u32>,
+    /// The MSS clamps for forwarded packets, by the location of their rule.
+    pub(super) mss_clamps: BTreeMap<u32, MssClamp>,
     /// The flows to which a skipped source NAT rule may apply.
     pub(super) flows_of_skipped_snat_rules: Vec<FlowSet>,
     /// The locations of rules to treat as widened denies even if they match with certainty, each with the reason.
@@ -62,7 +60,7 @@ impl<'w> ChainEvaluator<'w> {
         ChainEvaluator {
             ruleset,
             report,
-            lowest_mss: None,
+            mss_clamps: BTreeMap::new(),
             flows_of_skipped_snat_rules: Vec::new(),
             widened_drops: BTreeMap::new(),
             listed_flows: Vec::new(),
@@ -271,7 +269,7 @@ impl<'w> ChainEvaluator<'w> {
             }
             context.budget.current_location_id.set(rule.location_id);
             context.budget.spend(WORK_STEPS_PER_RULE + remaining.len())?;
-            self.report_multicast_permit(rule, context);
+            self.report_multicast_permit(table, rule, context);
             let with_lists = ConditionEvalContext { listed_flows: &self.listed_flows, ..context };
             self.listed_flows.extend(flows_added_by(rule, &remaining, &state.decisions, with_lists)?);
             let with_lists = ConditionEvalContext { listed_flows: &self.listed_flows, ..context };
@@ -326,7 +324,11 @@ impl<'w> ChainEvaluator<'w> {
                         returned.extend(matches);
                     }
                 }
-                Target::ClampMss(mss) => self.record_mss_clamp(rule, *mss, context),
+                Target::ClampMss(clamp) => {
+                    if context.path == FlowPath::Transit {
+                        self.mss_clamps.insert(rule.location_id, *clamp);
+                    }
+                }
                 _ => {
                     for (flows, uncertainty) in matches {
                         let uncertainty: Option<Rc<str>> = match rule.target {
@@ -420,37 +422,24 @@ impl<'w> ChainEvaluator<'w> {
         });
     }
 
-    fn report_multicast_permit(&mut self, rule: &Rule, context: ConditionEvalContext<'_>) {
+    fn report_multicast_permit(&mut self, table: &Table, rule: &Rule, context: ConditionEvalContext<'_>) {
+        let may_accept = || match &rule.target {
+            Target::Jump(name) | Target::Goto(name) => table
+                .chains
+                .get(name)
+                .is_some_and(|chain| chain.rules.iter().any(|rule| rule.target == Target::Accept)),
+            target => *target == Target::Accept,
+        };
         if context.packet_class == PacketClass::First
             && context.hook == Hook::Input
-            && rule.target == Target::Accept
             && rule.conditions.iter().any(matches_multicast_destination)
+            && may_accept()
         {
             let reason = "this rule accepts multicast or broadcast traffic to the firewall itself. The import \
                 cannot convert such rules";
             let name: &str = self.ruleset.rule_or_chain_name(rule.location_id);
             self.report.add_finding(rule.location_id, reason, TrafficEffect::PermitSkipped, Some(name));
         }
-    }
-
-    fn record_mss_clamp(&mut self, rule: &Rule, mss: Option<u32>, context: ConditionEvalContext<'_>) {
-        if context.path != FlowPath::Transit {
-            return;
-        }
-        let message = match mss {
-            Some(_) => {
-                "the imported policy clamps the MSS of all TCP connections, using the lowest MSS value in \
-                 the ruleset"
-                    .to_owned()
-            }
-            None => format!(
-                "Tidegate cannot clamp the MSS to the path MTU. Instead, the imported policy clamps all TCP \
-                 connections to a fixed value that suits PPPoE (`mss.all_tcp = {PPPOE_MSS}`)"
-            ),
-        };
-        self.report.add_finding(rule.location_id, &message, TrafficEffect::NotImported, None);
-        let mss = mss.unwrap_or(PPPOE_MSS).clamp(64, 65_535);
-        self.lowest_mss = Some(self.lowest_mss.map_or(mss, |lowest| lowest.min(mss)));
     }
 }
 
@@ -508,7 +497,9 @@ fn matches_multicast_destination(condition: &MatchCondition) -> bool {
         MatchCondition::Address(PacketSide::Destination, addresses) => {
             addresses.overlaps(&encoding::multicast_addresses())
         }
+        MatchCondition::BroadcastOrMulticast => true,
         MatchCondition::All(conditions) => conditions.iter().any(matches_multicast_destination),
+        MatchCondition::Any(conditions) => conditions.iter().any(matches_multicast_destination),
         _ => false,
     }
 }

@@ -95,10 +95,7 @@ pub(super) fn parse_condition(option: &RuleOption<'_>, family: IpFamily) -> Resu
             MatchCondition::Reply.negated_if(!option.parse_value(Some)?.eq_ignore_ascii_case("REPLY"))
         }
         "--src-type" | "--dst-type" => any_of_list(&|name| MatchCondition::from_address_type(side, name))?,
-        "--pkt-type" => MatchCondition::Constant(matches!(
-            &*option.parse_value(Some)?.to_ascii_lowercase(),
-            "unicast" | "host"
-        )),
+        "--pkt-type" => MatchCondition::from_packet_type(option.parse_value(Some)?),
         name => MatchCondition::unsupported(name),
     })
 }

@@ -3,7 +3,7 @@
 use super::encoding;
 use super::iptables_match::parse_port;
 use super::iptables_options::Extension;
-use super::ruleset::{NatTarget, Target};
+use super::ruleset::{MssClamp, NatTarget, Target};
 
 /// Non-terminating targets that change neither a verdict nor the packet's route or contents.
 const HARMLESS_TARGETS: [&str; 10] =
@@ -41,7 +41,7 @@ pub(super) fn parse_target(target: &Extension<'_>, unimported: &mut Vec<String>)
             Target::Masquerade
         }
         "REDIRECT" | "TPROXY" => Target::unsupported_redirect(),
-        "TCPMSS" => Target::ClampMss(target.number("--set-mss")?),
+        "TCPMSS" => Target::ClampMss(target.number("--set-mss")?.map_or(MssClamp::PathMtu, MssClamp::Fixed)),
         "CT" => parse_conntrack_target(target, unimported),
         "MARK" | "CONNMARK" | "HMARK" => continue_without("setting a mark"),
         "SECMARK" | "CONNSECMARK" => continue_without("setting a security mark"),

@@ -14,7 +14,7 @@
 //! | `matching`, `evaluator`, `convert` | Evaluate a condition, a chain and all hooks, respectively |
 //! | `dynamic_lists` | Tracks the flows that add themselves to a ban list |
 //! | `guards`, `limits` | Convert limits and reverse-path checks, or report them as missing |
-//! | `nat`, `rules`, `services`, `objects` | Write the policy tables |
+//! | `nat`, `rules`, `services`, `mss`, `objects` | Write the policy tables |
 //! | `lists`, `list_rules`, `widening` | Number the ipsets, and rewrite decisions to forms that a rule can match |
 
 mod convert;
@@ -35,6 +35,7 @@ mod limits;
 mod list_rules;
 mod lists;
 mod matching;
+mod mss;
 mod nat;
 mod nft;
 mod nft_effects;

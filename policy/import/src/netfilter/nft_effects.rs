@@ -11,7 +11,7 @@ use super::nft_json::{
     unsupported_condition,
 };
 use super::nft_match::{NamedObjects, is_accounting_statement, set_operation_and_name};
-use super::ruleset::{MatchCondition, Rule, Target};
+use super::ruleset::{MatchCondition, MssClamp, Rule, Target};
 use serde_json::Value;
 
 pub(super) const MARK_NOT_IMPORTED: &str = "the mark is not set: Tidegate has no marks, so routing and shaping that depend on them must be set up again";
@@ -156,7 +156,12 @@ pub(super) fn apply_mangle<'j>(
     }
     let lost_effect: &str = match (kind, field) {
         ("tcp option", "size") => {
-            return Ok(Some(Target::ClampMss(value.as_u64().and_then(|mss| mss.try_into().ok()))));
+            let clamp: MssClamp = match value.as_u64().and_then(|mss| mss.try_into().ok()) {
+                Some(mss) => MssClamp::Fixed(mss),
+                None if value["rt"]["key"] == "mtu" => MssClamp::PathMtu,
+                None => MssClamp::Unknown,
+            };
+            return Ok(Some(Target::ClampMss(clamp)));
         }
         // These fields cannot affect a verdict. A rule that matches on one of them is unsupported.
         ("meta", "priority" | "nftrace" | "secmark")

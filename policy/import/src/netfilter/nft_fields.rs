@@ -163,9 +163,7 @@ pub(super) fn equals_any_element_condition(left: &Value, elements: &[&Value]) ->
         MatchField::AddressType(side) => {
             any_of_names(&|name| Some(MatchCondition::from_address_type(side, name)))
         }
-        MatchField::PacketType => {
-            any_of_names(&|name| Some(MatchCondition::Constant(matches!(name, "host" | "unicast"))))
-        }
+        MatchField::PacketType => any_of_names(&|name| Some(MatchCondition::from_packet_type(name))),
     };
     condition.unwrap_or_else(|| unsupported_condition(left))
 }

@@ -7,7 +7,7 @@ use super::nft_json::{
     str_or_empty,
 };
 use super::nft_match::NamedObjects;
-use super::ruleset::{MatchCondition, NatTarget, Rule, Target};
+use super::ruleset::{MatchCondition, MssClamp, NatTarget, Rule, Target};
 use serde_json::Value;
 
 /// Converts an nftables rule to an equivalent list of rules. A map produces one rule for each of its values.
@@ -173,7 +173,7 @@ fn parse_iptables_extension(body: &Value, is_last: bool, rule: &mut Rule) -> Tar
             rule.unimported_features.push(MARK_NOT_IMPORTED.to_owned());
             Target::Continue
         }
-        "TCPMSS" => Target::ClampMss(None),
+        "TCPMSS" => Target::ClampMss(MssClamp::Unknown),
         "REJECT" => Target::Reject,
         "MASQUERADE" => Target::Masquerade,
         _ => Target::unsupported(&format!("-j {name}")),

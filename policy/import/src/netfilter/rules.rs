@@ -24,6 +24,7 @@ use tidegate_policy::APPLICATIONS_MAX;
 use tidegate_policy::RULES_MAX;
 
 const NO_HITS_LABEL: &str = "no hits in the original ruleset";
+pub(super) const UNSUPPORTED_PORTS_REASON: &str = "Tidegate rules can match ports only for TCP, UDP and SCTP";
 const ZONE_INTERFACES_DIFFER_REASON: &str =
     "the ruleset treats interfaces of the same zone differently; use `--zone` to put them in separate zones";
 
@@ -79,10 +80,9 @@ impl RuleWriter<'_> {
                 objects.application_list(&decision.flows, decision.verdict == Verdict::Accept)?;
             let rule_name = self.ruleset.rule_or_chain_name(decision.location_id);
             if application.is_empty() {
-                let reason = "Tidegate rules can match ports only for TCP, UDP and SCTP";
                 self.report.add_finding(
                     decision.location_id,
-                    reason,
+                    UNSUPPORTED_PORTS_REASON,
                     TrafficEffect::PermitSkipped,
                     Some(rule_name),
                 );

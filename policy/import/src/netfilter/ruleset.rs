@@ -227,6 +227,8 @@ pub(super) enum MatchCondition {
     OriginalPort(RangeSet),
     /// The destination is one of the router's own addresses.
     LocalDestination,
+    /// The packet is a broadcast or multicast, and therefore belongs to no flow.
+    BroadcastOrMulticast,
     /// The packet violates a guard. Ordinary traffic violates none.
     Violates(Rc<Guard>),
     /// The address is a member of the ipset with this name.
@@ -285,8 +287,17 @@ impl MatchCondition {
             ("local", PacketSide::Destination) => MatchCondition::LocalDestination,
             ("unicast", PacketSide::Destination) => MatchCondition::LocalDestination.negated_if(true),
             ("unicast", PacketSide::Source) => MatchCondition::Constant(true),
+            ("broadcast" | "multicast", PacketSide::Destination) => MatchCondition::BroadcastOrMulticast,
             ("local" | "broadcast" | "multicast" | "anycast", _) => MatchCondition::Constant(false),
             _ => MatchCondition::unsupported(&format!("address type {name}")),
+        }
+    }
+
+    /// Converts a match on the link-layer packet type, such as `host` or `broadcast`.
+    pub(super) fn from_packet_type(name: &str) -> MatchCondition {
+        match name.to_ascii_lowercase().as_str() {
+            "broadcast" | "bcast" | "multicast" | "mcast" => MatchCondition::BroadcastOrMulticast,
+            name => MatchCondition::Constant(matches!(name, "host" | "unicast")),
         }
     }
 
@@ -306,6 +317,15 @@ impl MatchCondition {
     }
 }
 
+/// The value to which a rule clamps the MSS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MssClamp {
+    Fixed(u32),
+    PathMtu,
+    /// The rule computes the value, or the export hides it.
+    Unknown,
+}
+
 /// The action that a rule applies to matching packets.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) enum Target {
@@ -320,8 +340,7 @@ pub(super) enum Target {
     Dnat(NatTarget),
     Snat(NatTarget),
     Masquerade,
-    /// Clamps the MSS to this value, or to the path MTU if `None`.
-    ClampMss(Option<u32>),
+    ClampMss(MssClamp),
     /// An action that a policy cannot express, with the reason. Matching flows are denied.
     Unsupported(Rc<str>),
     /// A rule created by iptables, which the nftables JSON shows only in part. Holds the verdict, if the JSON

@@ -6,7 +6,7 @@ use super::decisions::FlowDecision;
 use super::encoding::{self, IpFamily};
 use super::flows::{FlowAxis, FlowSet, LimitExceeded, merge_flow_sets, subtract_all};
 use super::objects::ObjectWriter;
-use super::rules::RuleWriter;
+use super::rules::{RuleWriter, UNSUPPORTED_PORTS_REASON};
 
 /// Maximum number of entries in a zone's `services`.
 const MAX_SERVICES_PER_ZONE: usize = 256;
@@ -68,7 +68,17 @@ impl RuleWriter<'_> {
             for flows in &permitted {
                 let source = objects.address_list(&flows[FlowAxis::Source])?;
                 let count = encoding::format_prefixes(&flows[FlowAxis::Source]).len();
-                for service in objects.application_list(flows, true)? {
+                let applications: Vec<String> = objects.application_list(flows, true)?;
+                if applications.is_empty() {
+                    let label: String = format!("other protocols to the node (zone {})", zone.name);
+                    self.report.add_finding(
+                        0,
+                        UNSUPPORTED_PORTS_REASON,
+                        TrafficEffect::PermitSkipped,
+                        Some(&label),
+                    );
+                }
+                for service in applications {
                     prefix_count += count;
                     let service = match source == ["any"] {
                         true => DraftService::Name(service),

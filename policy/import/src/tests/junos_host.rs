@@ -101,3 +101,104 @@ fn abbreviated_units_keep_their_filters() {
         assert_eq!(services_of_zone_a(&statements), [expected], "{lines}");
     }
 }
+
+/// Imports a firewall whose zone `a` has a static address and whose zone `b` has a DHCP client. Both zones
+/// admit `service`.
+fn import_with_dhcp_uplink(service: &str, statement: &str) -> ImportResult {
+    import_statements(&[
+        ENABLE_IPV6,
+        "interfaces ge-0/0/0 unit 0 family inet dhcp",
+        "interfaces ge-0/0/1 unit 0 family inet address 10.0.1.1/24",
+        "ZONE a interfaces ge-0/0/1.0",
+        "ZONE b interfaces ge-0/0/0.0",
+        &format!("ZONE a INBOUND system-services {service}"),
+        &format!("ZONE b INBOUND system-services {service}"),
+        statement,
+    ])
+}
+
+const DHCP_SERVER: &str = "system services dhcp-local-server group g interface ge-0/0/1.0";
+
+/// Fails if a DHCP server or relay is closed, or if it is opened to the zone of the DHCP client.
+#[test]
+fn dhcp_opens_only_where_it_is_served() {
+    let (v4, v6): (&[&str], &[&str]) = (&["dhcp-server 0.0.0.0/0"], &["udp/547 ::/0"]);
+    for (service, statement, expected) in [
+        ("dhcp", DHCP_SERVER, v4),
+        ("all", DHCP_SERVER, v4),
+        ("dhcp", &format!("routing-instances r {DHCP_SERVER}"), v4),
+        ("dhcp", "system services dhcp pool 10.0.1.0/24 router 10.0.1.1", v4),
+        ("dhcp", "forwarding-options dhcp-relay group g interface ge-0/0/1.0", v4),
+        ("bootp", "forwarding-options helpers bootp interface ge-0/0/1.0", v4),
+        ("dhcpv6", "system services dhcp-local-server dhcpv6 group g interface ge-0/0/1.0", v6),
+        ("dhcpv6", "forwarding-options dhcp-relay dhcpv6 group g interface ge-0/0/1.0", v6),
+        ("dhcpv6", DHCP_SERVER, &[]),
+        ("ping", DHCP_SERVER, &[]),
+        ("dhcp", &format!("{DHCP_SERVER} exclude"), &[]),
+        ("dhcp", "system services ssh", &[]),
+    ] {
+        let imported = import_with_dhcp_uplink(service, statement);
+        let dhcp_services = |zone: &str| {
+            let mut services: Vec<String> = zone_services(&imported, zone);
+            services.retain(|name| name.starts_with("dhcp") || name.starts_with("udp/"));
+            services
+        };
+        assert_eq!(dhcp_services("a"), expected, "{service}: {statement}");
+        assert_eq!(dhcp_services("b"), [""; 0], "{service}: {statement}");
+        let summary: String = imported.summary(true).to_string();
+        assert!(!summary.contains("(zone b)"), "{summary}");
+        assert!(statement.starts_with("forwarding") || imported.has_no_traffic_differences(), "{summary}");
+    }
+}
+
+/// Fails if DHCP is opened on a guess or closed in silence, or if the zone of the DHCP client is reported.
+#[test]
+fn possible_dhcp_server_is_reported() {
+    for statement in [
+        "version 1",
+        "system services dhcp-local-server group g interface all",
+        "system services dhcp pool 10.9.0.0/24",
+        "forwarding-options helpers bootp server 10.9.0.1\nset system services ssh",
+    ] {
+        let imported = import_with_dhcp_uplink("dhcp", statement);
+        assert_eq!([zone_services(&imported, "a"), zone_services(&imported, "b")], [[""; 0]; 2]);
+        assert_in_summary(&imported, "skipped: dhcp-server (zone a)\n");
+    }
+    assert_in_summary(&import_statements(&["ZONE a INBOUND system-services dhcp"]), "dhcp-server (zone a)");
+}
+
+#[test]
+fn discard_filter_closes_dhcpv6() {
+    let statements = "system services dhcp-local-server dhcpv6 group g interface ge-0/0/1.0
+set interfaces ge-0/0/1 unit 0 family inet6 filter input f
+set firewall family inet6 filter f term t from next-header udp
+set firewall family inet6 filter f term t from destination-port 547
+set firewall family inet6 filter f term t then discard
+set firewall family inet6 filter f term rest then accept";
+    let imported = import_with_dhcp_uplink("dhcpv6", statements);
+    assert_eq!(zone_services(&imported, "a"), [""; 0]);
+    assert_in_summary(&imported, "became deny rules");
+    assert_in_summary(&imported, "skipped: udp/547 over IPv6 (zone a)");
+}
+
+/// Fails if a service without a Tidegate name is closed in silence, or if `all` reports daemons that do not run.
+#[test]
+fn services_without_equivalent_are_reported() {
+    let cases: [(&[&str], &[&str]); 7] = [
+        (&["ZONE a INBOUND system-services netconf"], &["netconf (zone a)"]),
+        (&["ZONE a interfaces ge-0/0/1.0 INBOUND protocols rip"], &["rip (zone a)"]),
+        (&["ZONE a INBOUND system-services any-service"], &["any-service (zone a)"]),
+        (&["ZONE a INBOUND system-services all", "system services netconf ssh"], &["netconf (zone a)"]),
+        (&["ZONE a INBOUND protocols all", "protocols rip group g"], &["rip (zone a)"]),
+        (
+            &["ZONE a INBOUND protocols all", "protocols rip group g", "ZONE a INBOUND protocols rip except"],
+            &[],
+        ),
+        (&["ZONE a INBOUND protocols all", "ZONE a INBOUND system-services all"], &[]),
+    ];
+    for (statements, expected) in cases {
+        let imported = import_statements(&[statements, &["system services ssh"]].concat());
+        let reported: Vec<&String> = imported.findings.iter().flat_map(|it| &it.affected_rules).collect();
+        assert_eq!(reported, expected, "{statements:?}");
+    }
+}

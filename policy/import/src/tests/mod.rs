@@ -17,6 +17,7 @@ mod netfilter_guards;
 mod netfilter_iptables;
 mod netfilter_lists;
 mod netfilter_model;
+mod netfilter_mss;
 mod netfilter_nat;
 mod netfilter_nft;
 mod netfilter_nft_statements;

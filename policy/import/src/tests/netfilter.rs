@@ -8,7 +8,7 @@ const ACCEPT_REPLIES_RULE: &str = "-A FORWARD -m conntrack --ctstate RELATED,EST
 
 /// Builds a filter table with `rules`. FORWARD accepts replies and drops by default, and an extra chain `sub`
 /// is declared.
-fn filter_table(rules: &str) -> String {
+pub(super) fn filter_table(rules: &str) -> String {
     format!(
         "*filter\n:INPUT ACCEPT [0:0]\n:FORWARD DROP [0:0]\n:sub - [0:0]\n{ACCEPT_REPLIES_RULE}{rules}\nCOMMIT\n"
     )
@@ -38,7 +38,7 @@ fn try_import_iptables(text: &str) -> Result<ImportResult, ImportError> {
     )
 }
 
-fn import_iptables(text: &str) -> ImportResult {
+pub(super) fn import_iptables(text: &str) -> ImportResult {
     let imported = try_import_iptables(text).unwrap_or_else(|error| panic!("{error:?}\n{text}"));
     parse_valid_policy(&imported);
     imported
@@ -444,5 +444,28 @@ fn rules_after_widened_deny_are_kept() {
             imported.summary(true)
         );
         assert!(summary_contains(&imported, "shadow these later permit rules"), "{text}");
+    }
+}
+
+/// Imports input rules, which follow a rule for replies in a chain that drops by default.
+fn import_input_rules(rules: &str) -> ImportResult {
+    let rules: String = format!("-A INPUT -m state --state ESTABLISHED -j ACCEPT\n{rules}");
+    import_iptables(&filter_table(&rules).replace(":INPUT ACCEPT", ":INPUT DROP"))
+}
+
+/// Fails if the summary omits an input rule that the zones' `services` cannot express.
+#[test]
+fn skipped_input_permits_are_reported() {
+    let multicast: &str = "accepts multicast or broadcast";
+    for (rules, text, is_reported) in [
+        ("-A INPUT -m addrtype --dst-type BROADCAST -p udp --dport 67 -j ACCEPT", multicast, true),
+        ("-A INPUT -m addrtype --dst-type BROADCAST,MULTICAST -j ACCEPT", multicast, true),
+        ("-A INPUT -m pkttype --pkt-type multicast -j ACCEPT", multicast, true),
+        ("-A INPUT -d 224.0.0.0/4 -j sub\n-A sub -p 89 -j ACCEPT", multicast, true),
+        ("-A INPUT -m addrtype --dst-type BROADCAST -j sub\n-A sub -j DROP", multicast, false),
+        ("-A INPUT -m addrtype --src-type BROADCAST -j ACCEPT", multicast, false),
+        ("-A INPUT -p udplite -m multiport --dports 5000 -j ACCEPT", "only for TCP, UDP and SCTP", true),
+    ] {
+        assert_eq!(summary_contains(&import_input_rules(rules), text), is_reported, "{rules}");
     }
 }

@@ -284,3 +284,12 @@ fn prompts_are_skipped_and_truncated_json_rejected() {
         import_nft("table inet t {\n}\n", &[]).unwrap_err().help.unwrap().contains("nft -j list ruleset")
     );
 }
+
+#[test]
+fn broadcast_permit_by_packet_type_is_reported() {
+    let input = json!({"name": "input", "type": "filter", "hook": "input", "prio": 0, "policy": "drop"});
+    let is_broadcast = match_expr(json!({"meta": {"key": "pkttype"}}), "==", json!("broadcast"));
+    let rule = json!({"chain": "input", "handle": 9, "expr": [is_broadcast, accept_verdict()]});
+    let imported = import_nft(&nft_ruleset(&[("chain", input), ("rule", rule)], &[]), &[]).unwrap();
+    assert!(summary_contains(&imported, "accepts multicast or broadcast"));
+}

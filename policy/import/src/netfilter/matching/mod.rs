@@ -204,6 +204,7 @@ impl ConditionEvalContext<'_> {
                 FlowAxis::Service,
                 &encoding::encode_services(PROTOCOLS_WITH_PORTS, ports),
             )?,
+            MatchCondition::BroadcastOrMulticast => Vec::new(),
             MatchCondition::LocalDestination => self.match_local_destination()?,
             MatchCondition::Violates(guard) => self.all_flows_if(match **guard {
                 // Every connection exceeds a maximum of zero.

@@ -184,3 +184,38 @@ fn snmp_is_limited_to_its_hosts() {
         ["snmp 10.7.1.0/24"]
     );
 }
+
+/// Fails if a service that needs no `allowaccess` is closed in silence, or is reported although it is off.
+#[test]
+fn services_outside_allowaccess_are_reported() {
+    for (commands, expected) in [
+        ("config system dhcp server; edit 1; set interface lan; next; end", "dhcp-server (zone lan)"),
+        ("config system dhcp server; edit 1; set interface lan; set status disable; next; end", ""),
+        ("config system dhcp server; edit 1; set interface unused; next; end", ""),
+        ("config system dhcp6 server; edit 1; set interface lan; next; end", "udp/547 (zone lan)"),
+        (
+            "config system interface; edit lan; set dhcp-relay-service enable; next; end",
+            "dhcp-server (zone lan)",
+        ),
+        (
+            "config system interface; edit lan; config ipv6; set dhcp6-relay-service enable; end; next; end",
+            "udp/547 (zone lan)",
+        ),
+        ("config system interface; edit lan; config vrrp; edit 1; next; end; next; end", "vrrp (zone lan)"),
+        ("config system dns-server; edit dmz; next; end", "dns (zone dmz)"),
+        (
+            "config system ntp; set server-mode enable; set interface lan dmz; end",
+            "ntp (zone dmz), ntp (zone lan)",
+        ),
+        ("config system ntp; set ntpsync enable; set interface lan; end", ""),
+        ("config vpn ssl settings; set source-interface wan; end", "SSL VPN (zone wan)"),
+        ("config vpn l2tp; set status enable; end", "L2TP"),
+        ("config router bgp; set as 65000; config neighbor; edit 192.0.2.9; next; end; end", "bgp"),
+        ("config router ospf; config area; edit 0.0.0.0; next; end; end", "ospf"),
+        ("config router ospf; config redistribute static; end; end", ""),
+    ] {
+        let imported = import_with_wan("", &[commands.replace("; ", "\n") + "\n"]);
+        let reported = imported.findings.iter().flat_map(|it| &it.affected_rules).cloned();
+        assert_eq!(Vec::from_iter(reported).join(", "), expected, "{commands}");
+    }
+}
