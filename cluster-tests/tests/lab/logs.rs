@@ -4,14 +4,16 @@
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::time::Duration;
 
 use serde_json::Value;
 use tidegate_lab::lab::DEFAULT_POLICY;
-use tidegate_lab::traffic::UdpEcho;
+use tidegate_lab::traffic::{TcpEcho, UdpEcho, connect};
 
 use crate::common::raw::{RawEndpoints, ipv4_addresses, open_raw_endpoints_without_sessions};
 use crate::common::{
-    HALF_DEFAULT_UDP_TIMEOUT_S, TestLab, WAIT_TIMEOUT, memory_kib, start_lab, wait_for, wait_until,
+    HALF_DEFAULT_UDP_TIMEOUT_S, TestLab, WAIT_TIMEOUT, memory_kib, now, parse_ip, sleep, start_lab, wait_for,
+    wait_until,
 };
 
 /// The syslog server's address, in the node's own namespace.
@@ -281,6 +283,43 @@ fn rate_limit_counts_suppressed_records() {
     assert!(received + suppressed <= FLOWS + 8, "{received} records, {suppressed} left out");
     assert!(suppressed > received, "{received} records, {suppressed} left out");
     wait_until("what was told is counted", || record_count(&lab, "left_out") == suppressed as f64);
+}
+
+/// Fails if denials use up the rate that the records of permitted connections need, on syslog or on stderr.
+#[lab_test]
+fn scan_costs_no_record_of_permitted_connections() {
+    const CONNECTIONS: usize = 100;
+    let lab = logging_lab("logscan", "tcp", 1000);
+    let listener = lab.node().run(|| TcpListener::bind(SYSLOG_ADDRESS)).unwrap().unwrap();
+    let _echo = TcpEcho::start(&lab.server(), lab.server_v4(7000)).unwrap();
+    let mut syslog = listener.accept().unwrap().0;
+    syslog.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            let messages = std::iter::repeat_with(|| read_framed_message(&mut syslog));
+            let is_start =
+                |it: &SyslogMessage| it.id == "SESSION_CREATE" && it.fields["destination_port"] == "7000";
+            messages.filter(is_start).take(CONNECTIONS).count()
+        });
+        let scanner = lab.server().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+        let (client, started_at) = (parse_ip(&lab.plan().client.ipv4), now());
+        // 10,000 new tuples per second, for two seconds.
+        for n in 0..CONNECTIONS as u16 {
+            (0..200)
+                .for_each(|port| _ = scanner.send_to(b"scan", (client, 10_000 + n * 200 + port)).unwrap());
+            connect(&lab.client(), lab.server_v4(7000), WAIT_TIMEOUT).unwrap();
+            sleep((Duration::from_millis(20) * u32::from(n + 1)).saturating_sub(now() - started_at));
+        }
+        assert_eq!(reader.join().unwrap(), CONNECTIONS);
+    });
+    let left_out = lab.metric_sum("tidegate_log_records_total", &[("result", "left_out")]);
+    assert!(left_out > 0, "the scan did not exceed the rate");
+    wait_until("stderr has every connection", || {
+        let log = std::fs::read_to_string(&lab.plan().nodes[0].log_path).unwrap();
+        let is_start =
+            |line: &&str| line.contains("session_create") && line.contains("\"destination_port\":7000");
+        log.lines().filter(is_start).count() == CONNECTIONS
+    });
 }
 
 /// Fails if an unreachable log server delays flows, or if its records accumulate in memory.

@@ -14,7 +14,7 @@ use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Queue capacity in lines. Further lines are dropped and counted.
-const MAX_QUEUED_LINES: usize = 4_096;
+pub(crate) const MAX_QUEUED_LINES: usize = 4_096;
 /// Retry delay after a failed write.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Maximum wait at exit for the remaining lines to be written.
@@ -113,6 +113,12 @@ pub(crate) fn flush() {
     if let Some(log) = LOG_QUEUE.get() {
         log.flush();
     }
+}
+
+/// Returns the number of further lines that the queue can hold.
+pub(crate) fn free_slots() -> usize {
+    MAX_QUEUED_LINES
+        .saturating_sub(LOG_QUEUE.get().map_or(0, |log| log.state.queued_lines.load(Ordering::Relaxed)))
 }
 
 /// Returns the total number of dropped lines.

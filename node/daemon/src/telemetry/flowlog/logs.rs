@@ -2,13 +2,14 @@
 //! syslog server and IPFIX collector. Each destination has its own rate limit.
 
 use super::ipfix::{ExportedFlow, IpfixTarget};
-use super::rate_limit::RateLimiter;
+use super::rate_limit::{RateLimiter, RecordPriority};
 use super::record::{self, WallClockConverter};
 use super::send::{LogStats, SyslogTarget};
 use super::syslog::{RecordKind, SyslogEncoder};
 use super::tunnel::TunnelRecord;
 use crate::core::display::NameResolver;
 use crate::policy::PolicyStore;
+use crate::telemetry::log_queue;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tidegate_api::FlowRecord;
@@ -70,7 +71,9 @@ impl FlowLogs {
     /// Logs that a tunnel came up or went down, with its user and addresses.
     pub(crate) fn log_tunnel(&self, record: &TunnelRecord) {
         let now = Instant::now();
-        if let Some(dropped) = self.stderr_limiter.try_admit_taking_suppressed_count(now) {
+        if let Some(dropped) =
+            self.stderr_limiter.try_admit_taking_suppressed_count(RecordPriority::Normal, now)
+        {
             self.stderr_sent_records.fetch_add(1, Ordering::Relaxed);
             let [event, _, message] = record.event_name_msgid_and_text();
             tracing::info!(
@@ -90,7 +93,7 @@ impl FlowLogs {
             self.stderr_dropped_records.fetch_add(1, Ordering::Relaxed);
         }
         for server in &self.syslog_servers {
-            if let Some(dropped) = server.try_admit_taking_suppressed_count(now) {
+            if let Some(dropped) = server.try_admit_taking_suppressed_count(RecordPriority::Normal, now) {
                 server.send_tunnel_record(record, dropped);
             }
         }
@@ -122,10 +125,11 @@ impl FlowLogs {
         clock: WallClockConverter,
         now: Instant,
     ) {
+        let priority = RecordPriority::of_event(event);
         if !self.ipfix_collectors.is_empty()
             && let Some(flow) = ExportedFlow::from_event(event, clock)
         {
-            self.ipfix_collectors.iter().for_each(|it| it.queue_flow(&flow, now));
+            self.ipfix_collectors.iter().for_each(|it| it.queue_flow(&flow, priority, now));
         }
         let kind = match event {
             EngineEvent::Session(e) if e.is_rule_logging_enabled => match e.kind {
@@ -137,14 +141,22 @@ impl FlowLogs {
             EngineEvent::Refused(_) => RecordKind::Deny,
             _ => return,
         };
-        let stderr_admission = self.stderr_limiter.try_admit_taking_suppressed_count(now);
+        // The log counts and reports the other records that do not fit its queue.
+        let stderr_admission = if priority == RecordPriority::Normal
+            || priority.fits_queue(log_queue::free_slots(), log_queue::MAX_QUEUED_LINES)
+        {
+            self.stderr_limiter.try_admit_taking_suppressed_count(priority, now)
+        } else {
+            self.stderr_limiter.add_to_suppressed_count(1);
+            None
+        };
         if stderr_admission.is_none() {
             self.stderr_dropped_records.fetch_add(1, Ordering::Relaxed);
         }
         let servers = self
             .syslog_servers
             .iter()
-            .filter_map(|s| s.try_admit_taking_suppressed_count(now).map(|dropped| (s, dropped)));
+            .filter_map(|s| s.try_admit_taking_suppressed_count(priority, now).map(|dropped| (s, dropped)));
         let servers: Vec<_> = servers.collect();
         if stderr_admission.is_none() && servers.is_empty() {
             return;

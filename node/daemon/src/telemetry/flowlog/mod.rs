@@ -17,7 +17,7 @@ mod tunnel;
 mod watch;
 
 pub(crate) use logs::FlowLogs;
-pub(crate) use rate_limit::RateLimiter;
+pub(crate) use rate_limit::{RateLimiter, RecordPriority};
 pub(crate) use record::{WallClockConverter, session_watch_line};
 pub(crate) use tunnel::TunnelRecord;
 pub(crate) use watch::{FlowLogWatcherItem, SessionWatcher, WATCHERS_MAX, WatcherRegistry};
@@ -43,9 +43,10 @@ impl EventRingSender {
     /// Queues an event. Returns false if the ring is full. An `EventsDropped` event is only added to the drop
     /// count. Never blocks, allocates or wakes another thread.
     pub(crate) fn push(&mut self, event: EngineEvent) -> bool {
+        let fits = RecordPriority::of_event(&event).fits_queue(self.ring.slots(), EVENT_RING_CAPACITY);
         let lost = match event {
             EngineEvent::EventsDropped(n) => n,
-            event if self.ring.push(event).is_ok() => return true,
+            event if fits && self.ring.push(event).is_ok() => return true,
             _ => 1,
         };
         self.dropped_events.fetch_add(lost, Ordering::Relaxed);

@@ -5,7 +5,7 @@
 //! and counted, so a server never blocks the daemon.
 
 use super::connection::SyslogConnection;
-use super::rate_limit::RateLimiter;
+use super::rate_limit::{RateLimiter, RecordPriority};
 use super::syslog::{RecordKind, SyslogEncoder};
 use super::tunnel::TunnelRecord;
 use futures::FutureExt;
@@ -23,8 +23,8 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Queue capacity per server in messages (less than 1 MB).
-const QUEUE_CAPACITY: usize = 1_024;
+/// Queue capacity per server in messages (about 1 MB).
+const QUEUE_CAPACITY: usize = 1_536;
 /// Timeout for connecting and for writing one message.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which to check whether the server has acknowledged the sent messages.
@@ -94,10 +94,18 @@ impl SyslogTarget {
         self.counters.count_dropped(count);
     }
 
-    /// Applies the rate limit to one record. Returns the number dropped since the last admitted record, or
+    /// Applies the limits of the queue and the rate to one record. Returns the number dropped since the last admitted record, or
     /// `None` if this one must be dropped too.
-    pub(super) fn try_admit_taking_suppressed_count(&self, now: Instant) -> Option<u64> {
-        let admitted = self.limiter.try_admit_taking_suppressed_count(now);
+    pub(super) fn try_admit_taking_suppressed_count(
+        &self,
+        priority: RecordPriority,
+        now: Instant,
+    ) -> Option<u64> {
+        if !priority.fits_queue(self.message_queue.capacity(), QUEUE_CAPACITY) {
+            self.count_dropped(1);
+            return None;
+        }
+        let admitted = self.limiter.try_admit_taking_suppressed_count(priority, now);
         if admitted.is_none() {
             self.counters.count_dropped(1);
         }
@@ -124,7 +132,7 @@ impl SyslogTarget {
 
     /// Queues a message with the number of dropped records, once the rate limit window has ended.
     pub(super) fn report_dropped_records(&self, now: Instant) {
-        if self.message_queue.capacity() == 0 {
+        if !RecordPriority::Denial.fits_queue(self.message_queue.capacity(), QUEUE_CAPACITY) {
             return;
         }
         if let Some(count) = self.limiter.take_suppressed_count_after_window(now)

@@ -243,7 +243,36 @@ async fn unreachable_server_has_bounded_queue() {
         assert!(fixture.event_sender.push(EngineEvent::Session(session_event(n, SessionEventKind::Created))));
     }
     fixture.drain_rings();
-    assert_eq!(fixture.sent_and_dropped(), (0, 5_000 - 1_024));
+    assert_eq!(fixture.sent_and_dropped(), (0, 5_000 - 1_536));
+}
+
+#[tokio::test]
+async fn denials_leave_room_in_the_queues() {
+    // Fails if denials can fill the ring or the queue of a slow server.
+    let closed_address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let config = SyslogConfig { rate_per_s: 100_000, ..syslog_config(closed_address, SyslogTransport::Tcp) };
+    let mut fixture = new_fixture("sys-scan", vec![config]);
+    let session = session_event(1, SessionEventKind::Created);
+    let denial = EngineEvent::Refused(tidegate_dataplane::engine::RefusedFlow {
+        refused_at: session.occurred_at,
+        action: tidegate_rules::Action::Deny,
+        tuple: session.tuple,
+        post_dnat_tuple: None,
+        zones: session.zones,
+        ingress_and_egress_ports: session.ingress_and_egress_ports,
+        rule: None,
+        application: session.application,
+        ip_len: 40,
+    });
+    for _ in 0..2 {
+        (0..10_000).for_each(|_| _ = fixture.event_sender.push(denial));
+        assert!(fixture.event_sender.push(EngineEvent::Session(session)));
+        fixture.drain_rings();
+    }
+    let dropped_before = fixture.sent_and_dropped().1;
+    assert!((0..300).all(|_| fixture.event_sender.push(EngineEvent::Session(session))));
+    fixture.drain_rings();
+    assert_eq!(fixture.sent_and_dropped().1, dropped_before);
 }
 
 #[tokio::test]
@@ -271,8 +300,8 @@ async fn ring_overflow_is_reported_to_logs_and_watchers() {
         received_count += 1;
     }
     assert_eq!(received_count, 4_096);
-    // The rate limit allows three messages: one loss report and two records.
-    assert_eq!(fixture.sent_and_dropped().1, 100 + EVENT_RING_CAPACITY as u64 - 2);
+    // The rate limit allows three records. The loss report takes the place of a denial.
+    assert_eq!(fixture.sent_and_dropped().1, 100 + EVENT_RING_CAPACITY as u64 - 3);
 }
 
 #[tokio::test]

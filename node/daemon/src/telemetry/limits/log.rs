@@ -2,7 +2,7 @@
 
 use super::hit::NamedHit;
 use crate::core::display::{l4_port_for_display, protocol_name};
-use crate::telemetry::flowlog::RateLimiter;
+use crate::telemetry::flowlog::{RateLimiter, RecordPriority};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tidegate_api::LimitAction;
@@ -61,7 +61,7 @@ impl LimitHitLog {
         let limiter: &RateLimiter = &self.rate_limiters[hit.kind as usize][usize::from(hit.is_log_only)];
         let other_flows: u64 = flows.saturating_sub(1).into();
         limiter.add_to_suppressed_count(other_flows);
-        let suppressed: Option<u64> = limiter.try_admit_taking_suppressed_count(now);
+        let suppressed: Option<u64> = limiter.try_admit_taking_suppressed_count(RecordPriority::Normal, now);
         self.suppressed_lines.fetch_add(other_flows + u64::from(suppressed.is_none()), Ordering::Relaxed);
         suppressed
     }

@@ -9,7 +9,7 @@ mod tests;
 
 pub(super) use message::ExportedFlow;
 
-use super::rate_limit::RateLimiter;
+use super::rate_limit::{RateLimiter, RecordPriority};
 use super::send::{LogCounters, LogStats, UdpSender};
 use message::IpfixMessageEncoder;
 use std::sync::Arc;
@@ -63,10 +63,11 @@ impl IpfixTarget {
 
     /// Queues a flow if this collector is configured for it. Drops and counts the flow if the rate limit is
     /// reached or the queue is full.
-    pub(super) fn queue_flow(&self, flow: &ExportedFlow, now: Instant) {
+    pub(super) fn queue_flow(&self, flow: &ExportedFlow, priority: RecordPriority, now: Instant) {
         let is_wanted = flow.policy_requests_log || self.session_export_scope == ExportedSessionScope::All;
         if is_wanted
-            && (self.rate_limiter.try_admit_taking_suppressed_count(now).is_none()
+            && (!priority.fits_queue(self.queue.capacity(), QUEUE_CAPACITY)
+                || self.rate_limiter.try_admit_taking_suppressed_count(priority, now).is_none()
                 || self.queue.try_send(*flow).is_err())
         {
             self.counters.count_dropped(1);

@@ -154,7 +154,11 @@ async fn collector_session_filter_and_rate_limit_apply() {
     let ((_kernel, mirror), mut tasks, now) = (KernelMirror::new(Vec::new()), JoinSet::new(), Instant::now());
     let target = IpfixTarget::start(&config, &mirror, &mut tasks);
     for is_logged in [false, false, true, true, true, true] {
-        target.queue_flow(&sample_flow(|e| e.is_rule_logging_enabled = is_logged).unwrap(), now);
+        target.queue_flow(
+            &sample_flow(|e| e.is_rule_logging_enabled = is_logged).unwrap(),
+            RecordPriority::Normal,
+            now,
+        );
     }
     let (mut collector, mut message) = (Collector::default(), [0; 2_000]);
     while collector.records.len() < 6 {
