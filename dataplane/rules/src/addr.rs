@@ -49,8 +49,12 @@ impl Addr {
         Ipv6Addr::from(self.0).is_unicast_link_local()
     }
 
-    pub fn is_unique_local(self) -> bool {
-        Ipv6Addr::from(self.0).is_unique_local()
+    /// Returns true for an address that no provider can reach (RFC 1918, RFC 4193).
+    pub fn is_private(self) -> bool {
+        match self.to_ip() {
+            IpAddr::V4(v4) => v4.is_private(),
+            IpAddr::V6(v6) => v6.is_unique_local(),
+        }
     }
 
     pub fn to_ip(self) -> IpAddr {

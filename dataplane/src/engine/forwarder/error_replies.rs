@@ -88,6 +88,11 @@ impl Forwarder {
         now: Now,
     ) {
         let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, port) else { return };
+        // Reversing destination NAT has replaced the source of a server's reply with the public address.
+        let mut packet: Packet = *packet;
+        packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
+        let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
+        let Some(source) = self.icmp_error_source(&state.routes, &key, port, now) else { return };
         let limit: &mut RateLimit = match kind {
             IcmpErrorKind::FragmentationNeeded { .. } => &mut self.error_reply_limits.too_big,
             _ => &mut self.error_reply_limits.other_errors,
@@ -96,11 +101,6 @@ impl Forwarder {
             state.counters.error_replies_rate_limited += 1;
             return;
         }
-        // Reversing destination NAT has replaced the source of a server's reply with the public address.
-        let mut packet: Packet = *packet;
-        packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
-        let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
-        let Some(source) = self.icmp_error_source(&state.routes, &key, port, now) else { return };
         if self
             .outbox
             .push(port, |out| build::icmp_error(out, data, &packet, kind, own_mac, sender_mac, source))
@@ -111,6 +111,7 @@ impl Forwarder {
 
     /// Returns the source address of an error to `key.dst`. This is the node's own address, unless only its group has
     /// one in the next hop's subnet. Providers would then filter the node's address, which is usually private.
+    /// A private address never replaces a public one of the same interface.
     pub(in crate::engine) fn icmp_error_source(
         &self,
         routes: &RouteSnapshot,
@@ -126,11 +127,13 @@ impl Forwarder {
         let target: Addr = if is_subnet_known { next_hop } else { key.dst };
         let Some(shared) = self.virtual_addresses.nearest_address(port, target, now) else { return own };
         let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
+        let own_on_link: Option<Addr> = own.filter(|own| is_on_link(*own));
         let is_own_valid: bool = match is_subnet_known {
-            true => is_on_link(next_hop),
-            false => {
-                own.is_some_and(|own| is_on_link(own) && (!own.is_unique_local() || shared.is_unique_local()))
+            true => {
+                is_on_link(next_hop)
+                    || own_on_link.is_some_and(|own| !own.is_private() && shared.is_private())
             }
+            false => own_on_link.is_some_and(|own| !own.is_private() || shared.is_private()),
         };
         if is_own_valid { own } else { Some(shared) }
     }

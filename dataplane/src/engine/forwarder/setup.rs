@@ -279,7 +279,10 @@ impl Forwarder {
         self.recent_drops.set_pending_policy_denial(ctx, to_zone, out_port, &decision, reason);
         let tuple_hash = || {
             let (key, is_low_to_high) = ctx.packet.tuple.key_and_forward_flag();
-            state.sessions.hash(&key) ^ u64::from(is_low_to_high)
+            // An operator who edits the rule expects a record of the new verdict.
+            let verdict: u64 =
+                u64::from(decision.rule.map_or(u32::MAX, |it| it.0)) << 8 | decision.action as u64;
+            state.sessions.hash(&key) ^ crate::splitmix::finalize(verdict << 1 | u64::from(is_low_to_high))
         };
         if decision.should_log && self.logged_denials.record(tuple_hash(), now) {
             state.reporter().push_session_event(EngineEvent::Refused(RefusedFlow {

@@ -7,7 +7,6 @@ use crate::drops::DropReason;
 use crate::names::ZoneId;
 use crate::route::{NextHop, OfferedHops, RouteScope};
 use crate::session::Direction;
-use std::net::IpAddr;
 use tidegate_rules::{KeepSessions, Uplink};
 
 impl PathSelector<'_> {
@@ -28,7 +27,7 @@ impl PathSelector<'_> {
             && self.is_source_valid_on_hop(&flow.key, source, best);
         let can_move: bool = self.fits(flow, best) || may_follow && permission == Permission::SameTranslation;
         let has_lost_private_line: bool =
-            flow.had_specific_route && hops.is_default && is_private(flow.key.dst);
+            flow.had_specific_route && hops.is_default && flow.key.dst.is_private();
         let can_restart: bool = permission != Permission::Denied
             && (source.is_some()
                 || may_follow && flow.scope() == RouteScope::Default && !has_lost_private_line);
@@ -169,13 +168,5 @@ impl PathSelector<'_> {
     fn has_lost_interface(&self, flow: &Flow<'_>, best: &NextHop) -> bool {
         let best_interface = self.routes.usable_port(best).map(port_tag);
         flow.was_offered && flow.pinned_tags().is_some_and(|[interface, _]| best_interface != Some(interface))
-    }
-}
-
-/// Returns true for an address that no provider can reach (RFC 1918, RFC 4193).
-fn is_private(address: Addr) -> bool {
-    match address.to_ip() {
-        IpAddr::V4(v4) => v4.is_private(),
-        IpAddr::V6(v6) => v6.is_unique_local(),
     }
 }

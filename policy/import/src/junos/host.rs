@@ -287,6 +287,10 @@ fn unknown_daemons_in_use(tree: &ConfigTree<'_>, root: StatementId, kind: &str) 
             .any(|instance| tree.find_active_path(instance, &["protocols", name]).is_some()),
         _ => tree.find_active_path(ROOT, &["system", "services", name]).is_some(),
     };
-    let names: &[&str] = if kind == "protocols" { &UNKNOWN_PROTOCOLS } else { &UNKNOWN_SYSTEM_SERVICES };
-    names.iter().copied().filter(|name| is_partial_export(tree) || is_configured(name)).collect()
+    let (names, summary): (&[&str], &str) = match kind {
+        "protocols" => (&UNKNOWN_PROTOCOLS, "other protocols such as rip"),
+        _ => (&UNKNOWN_SYSTEM_SERVICES, "other services such as netconf"),
+    };
+    let configured: Vec<&str> = names.iter().copied().filter(|name| is_configured(name)).collect();
+    if configured.is_empty() && is_partial_export(tree) { vec![summary] } else { configured }
 }

@@ -27,6 +27,7 @@ use std::rc::Rc;
 /// Maximum number of flow sets remembered from log-only rules, so that later verdicts for those flows are
 /// logged. Beyond this, the oldest set is discarded.
 const MAX_LOG_RULE_FLOW_SETS: usize = 16;
+const DHCP_CLIENT_PORT: u128 = 68;
 /// The cost of visiting one rule, in steps of the work budget.
 const WORK_STEPS_PER_RULE: usize = 20;
 
@@ -433,6 +434,7 @@ impl<'w> ChainEvaluator<'w> {
         if context.packet_class == PacketClass::First
             && context.hook == Hook::Input
             && rule.conditions.iter().any(matches_multicast_destination)
+            && !rule.conditions.iter().any(matches_only_dhcp_client_port)
             && may_accept()
         {
             let reason = "this rule accepts multicast or broadcast traffic to the firewall itself. The import \
@@ -500,6 +502,15 @@ fn matches_multicast_destination(condition: &MatchCondition) -> bool {
         MatchCondition::BroadcastOrMulticast => true,
         MatchCondition::All(conditions) => conditions.iter().any(matches_multicast_destination),
         MatchCondition::Any(conditions) => conditions.iter().any(matches_multicast_destination),
+        _ => false,
+    }
+}
+
+/// A DHCP client needs no entry in a zone's `services`.
+fn matches_only_dhcp_client_port(condition: &MatchCondition) -> bool {
+    match condition {
+        MatchCondition::Port(PacketSide::Destination, ports) => ports.values().eq([DHCP_CLIENT_PORT]),
+        MatchCondition::All(conditions) => conditions.iter().any(matches_only_dhcp_client_port),
         _ => false,
     }
 }

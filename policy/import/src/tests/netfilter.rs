@@ -459,6 +459,7 @@ fn skipped_input_permits_are_reported() {
     let multicast: &str = "accepts multicast or broadcast";
     for (rules, text, is_reported) in [
         ("-A INPUT -m addrtype --dst-type BROADCAST -p udp --dport 67 -j ACCEPT", multicast, true),
+        ("-A INPUT -m addrtype --dst-type BROADCAST -p udp --dport 68 -j ACCEPT", multicast, false),
         ("-A INPUT -m addrtype --dst-type BROADCAST,MULTICAST -j ACCEPT", multicast, true),
         ("-A INPUT -m pkttype --pkt-type multicast -j ACCEPT", multicast, true),
         ("-A INPUT -d 224.0.0.0/4 -j sub\n-A sub -p 89 -j ACCEPT", multicast, true),
