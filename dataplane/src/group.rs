@@ -87,6 +87,11 @@ impl VirtualAddresses {
         VirtualAddresses { addresses: addresses.collect(), ..VirtualAddresses::default() }
     }
 
+    /// Returns the group's `virtual_mac` on `port`, whether or not this node can use it.
+    pub fn virtual_mac(&self, group: GroupId, port: PortId) -> Option<Mac> {
+        self.virtual_macs.iter().find(|it| (it.group, it.port) == (group, port)).map(|it| it.mac)
+    }
+
     pub(crate) fn usable_virtual_macs(&self, group: GroupId) -> impl Iterator<Item = &VirtualMac> {
         self.virtual_macs.iter().filter(move |it| it.group == group && it.is_usable)
     }
@@ -119,6 +124,7 @@ const PROBE_REPLY_TIMEOUT_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 struct NetworkSegmentTimestamps {
     probe_sent_at: AtomicU64,
+    announcement_sent_at: AtomicU64,
     claimed_by_other_node_at: AtomicU64,
     announced_by_other_node_at: AtomicU64,
     probe_answered_at: AtomicU64,
@@ -225,7 +231,7 @@ impl ActiveGroups {
         self.active_peer_by_group[usize::from(group.0)].store(peer.unwrap_or(0), Ordering::Release);
     }
 
-    pub(crate) fn active_peer(&self, group: GroupId) -> Option<u16> {
+    pub fn active_peer(&self, group: GroupId) -> Option<u16> {
         Some(self.active_peer_by_group[usize::from(group.0)].load(Ordering::Acquire)).filter(|id| *id != 0)
     }
 
@@ -283,6 +289,21 @@ impl ActiveGroups {
         store_timestamp(&self.segment_timestamps_by_group[usize::from(group.0)].probe_sent_at, now);
     }
 
+    pub(crate) fn has_probed_within(&self, group: GroupId, ms: u64, now: Now) -> bool {
+        load_atomic_timestamp(&self.segment_timestamps_by_group[usize::from(group.0)].probe_sent_at)
+            .is_some_and(|at| now.ms_since(at) < ms)
+    }
+
+    /// Records that this node has broadcast a claim to the group's addresses.
+    pub(crate) fn record_announcement(&self, group: GroupId, now: Now) {
+        store_timestamp(&self.segment_timestamps_by_group[usize::from(group.0)].announcement_sent_at, now);
+    }
+
+    pub(crate) fn has_announced_within(&self, group: GroupId, ms: u64, now: Now) -> bool {
+        load_atomic_timestamp(&self.segment_timestamps_by_group[usize::from(group.0)].announcement_sent_at)
+            .is_some_and(|at| now.ms_since(at) < ms)
+    }
+
     /// Records that this node answered a probe (a request without a source address) for one of the group's
     /// addresses. Ignored unless `requester` is considered a peer, that is, a standby.
     pub(crate) fn record_address_probe_answered(&self, group: GroupId, requester: Mac, now: Now) {
@@ -303,9 +324,7 @@ impl ActiveGroups {
         now: Now,
     ) {
         let timestamps = &self.segment_timestamps_by_group[usize::from(group.0)];
-        let is_probe_reply = !is_request
-            && load_atomic_timestamp(&timestamps.probe_sent_at)
-                .is_some_and(|at| now.ms_since(at) < PROBE_REPLY_TIMEOUT_MS);
+        let is_probe_reply = !is_request && self.has_probed_within(group, PROBE_REPLY_TIMEOUT_MS, now);
         if !self.check_or_learn_peer_mac(mac, is_probe_reply) && !is_virtual_mac {
             return;
         }

@@ -206,6 +206,19 @@ impl ChaosCluster {
         })
     }
 
+    /// Waits until both nodes name the port in a warning, and deny that the pair is redundant.
+    pub(super) fn wait_silent_port_reported(&self, port: &str, stop: &StopFlag) -> Result<(), LabError> {
+        let deadline: Deadline<'_> = Deadline::for_fault_report(stop);
+        [1, 2].map(|node| self.lab.member(node)).into_iter().try_for_each(|node| {
+            deadline.poll_until_ok(node.name(), || {
+                let status: Value = node.status()?;
+                let is_reported: bool = status["failover"]["ok"] == false
+                    && status["degraded"].to_string().contains(&format!("silent:{port}"));
+                Ok((!is_reported).then(|| format!("does not report the silent port: {}", status["degraded"])))
+            })
+        })
+    }
+
     /// Returns a description of the mismatch if the nodes enforce different policies, or not the last
     /// acknowledged one.
     fn policy_mismatch(&self) -> Result<Option<String>, LabError> {

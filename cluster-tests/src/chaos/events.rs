@@ -10,6 +10,9 @@ use crate::lab::link::LinkChange;
 use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
 
+/// A port that the previous round has brought up has answered a probe after this time. Until then, its silence is excused.
+const FIRST_PROBE_TIME: Duration = Duration::from_secs(6);
+
 /// Shared context for a set of overlapping events.
 #[derive(Clone, Copy)]
 struct EventContext<'a> {
@@ -87,14 +90,16 @@ impl EventContext<'_> {
                 self.wait_fault_duration(event)?;
                 lab.plug(member(role), segment.name())
             }
-            Fault::SilentStandbyPort(segment) => {
-                lab.set_silent(member(Role::Standby), segment.name(), true)?;
-                match event.duration {
-                    // The fault could be the active node's, so the pair still counts as redundant.
-                    FaultDuration::UntilTrafficRecovers => cluster.traffic.wait_for_progress(self.stop)?,
-                    FaultDuration::Ms(_) => self.wait_fault_duration(event)?,
-                }
-                lab.set_silent(member(Role::Standby), segment.name(), false)
+            Fault::SilentPort(role, segment) if event.duration == FaultDuration::UntilTrafficRecovers => {
+                self.stop.sleep(FIRST_PROBE_TIME)?;
+                lab.set_silent(member(role), segment.name(), true)?;
+                cluster.wait_silent_port_reported(segment.name(), self.stop)?;
+                lab.set_silent(member(role), segment.name(), false)
+            }
+            Fault::SilentPort(role, segment) => {
+                lab.set_silent(member(role), segment.name(), true)?;
+                self.wait_fault_duration(event)?;
+                lab.set_silent(member(role), segment.name(), false)
             }
             Fault::SyncLoss(direction, percent) => {
                 let change = LinkChange { loss_pct: Some(percent.into()), ..LinkChange::NO_CHANGE };

@@ -40,12 +40,12 @@ use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
 use cluster::ChaosCluster;
 use lists::ListChecks;
-use schedule::{Fault, Round, rounds};
+use schedule::{Fault, Role, Round, rounds};
 
 /// Maximum traffic interruption for a single fault. This is the limit that drills use: four times the failure
 /// detection time of the lab's policy, plus one second.
 const MAX_TRAFFIC_GAP: Duration = Duration::from_secs(3);
-/// The same for a standby's silent port, which takes up to three seconds to notice.
+/// The same for a sharing standby's silent port, which takes up to three seconds to notice.
 const MAX_SILENT_PORT_GAP: Duration = Duration::from_secs(5);
 
 /// In a soak, the primary provider fails and returns once in this many rounds.
@@ -80,10 +80,7 @@ pub fn run(options: &ChaosOptions, stop: &StopFlag) -> Result<(), LabError> {
         return ecmp::run(options, suite, stop);
     }
     let (mut reusable_cluster, mut violations, mut round_count) = (None, Vec::new(), 0);
-    for (number, round) in (1_u64..)
-        .zip(rounds(seed, options.gateway_mode == GatewayMode::Balance))
-        .skip(options.first_round.saturating_sub(1))
-    {
+    for (number, round) in (1_u64..).zip(rounds(seed)).skip(options.first_round.saturating_sub(1)) {
         if start.elapsed() >= options.duration {
             break;
         }
@@ -192,8 +189,13 @@ fn run_round(
     let ((gap, flow), machine_stall) = (cluster.traffic.longest_gap(), cluster.traffic.longest_stall());
     let failures = cluster.traffic.describe_failures();
     if let ([event], None) = (&round.events[..], round.follow_up) {
-        let is_silent_port: bool = matches!(event.fault, Fault::SilentStandbyPort(_));
-        if gap > if is_silent_port { MAX_SILENT_PORT_GAP } else { MAX_TRAFFIC_GAP } + 3 * machine_stall {
+        let max_gap: Option<Duration> = match event.fault {
+            Fault::SilentPort(Role::Standby, _) if cluster.is_balanced => Some(MAX_SILENT_PORT_GAP),
+            // Without a `neighbour` monitor, nothing moves the traffic off such a port.
+            Fault::SilentPort(role, _) if role == Role::Active || is_asymmetric => None,
+            _ => Some(MAX_TRAFFIC_GAP),
+        };
+        if max_gap.is_some_and(|max_gap| gap > max_gap + 3 * machine_stall) {
             let message =
                 format!("{flow} stood still for {gap:.1?}, and this machine for {machine_stall:.1?} at most");
             return Err(check_failed(message));

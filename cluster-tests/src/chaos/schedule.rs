@@ -65,8 +65,8 @@ pub(super) enum Fault {
     Drain(Role),
     /// A cable is unplugged and later reconnected.
     Unplug(Role, Segment),
-    /// The standby's switch port keeps its carrier, but passes nothing. Only with `balance`.
-    SilentStandbyPort(Segment),
+    /// A node's switch port keeps its carrier, but passes nothing.
+    SilentPort(Role, Segment),
     /// The given percentage of frames between the two nodes is dropped on the sync network.
     SyncLoss(LossDirection, u8),
     /// `cluster switchover` to the standby.
@@ -79,7 +79,7 @@ pub(super) enum Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultDuration {
     Ms(u32),
-    /// Until all traffic flows without the affected member.
+    /// Until all traffic flows without the affected member. A silent port lasts until both nodes report it.
     UntilTrafficRecovers,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct Round {
 
 impl Fault {
     /// Returns every possible fault and action.
-    fn all(is_balanced: bool) -> Vec<Fault> {
+    fn all() -> Vec<Fault> {
         use Role::{Active, Standby, Witness};
         let members = [Active, Standby, Witness];
         let nodes = [Active, Standby];
@@ -124,10 +124,9 @@ impl Fault {
             )
             .chain([Fault::Switchover, Fault::ApplyPolicy])
             .chain(
-                [Segment::Outside, Segment::Inside]
-                    .map(Fault::SilentStandbyPort)
-                    .into_iter()
-                    .filter(|_| is_balanced),
+                nodes.iter().flat_map(|role| {
+                    [Segment::Outside, Segment::Inside].map(|it| Fault::SilentPort(*role, it))
+                }),
             )
             .collect()
     }
@@ -139,8 +138,8 @@ impl Fault {
             | Fault::Freeze(role)
             | Fault::Restart(role)
             | Fault::Drain(role)
-            | Fault::Unplug(role, _) => Some(role),
-            Fault::SilentStandbyPort(_) => Some(Role::Standby),
+            | Fault::Unplug(role, _)
+            | Fault::SilentPort(role, _) => Some(role),
             Fault::SyncLoss(..) | Fault::Switchover | Fault::ApplyPolicy => None,
         }
     }
@@ -149,10 +148,11 @@ impl Fault {
     /// cannot replicate them in time.
     pub(super) fn may_break_new_connections(self, is_asymmetric: bool) -> bool {
         match self {
-            Fault::Kill(role) | Fault::Freeze(role) | Fault::Unplug(role, Segment::Sync) => {
-                role == Role::Active || is_asymmetric && role == Role::Standby
-            }
-            Fault::SyncLoss(..) | Fault::SilentStandbyPort(_) => is_asymmetric,
+            Fault::Kill(role)
+            | Fault::Freeze(role)
+            | Fault::Unplug(role, Segment::Sync)
+            | Fault::SilentPort(role, _) => role == Role::Active || is_asymmetric && role == Role::Standby,
+            Fault::SyncLoss(..) => is_asymmetric,
             _ => false,
         }
     }
@@ -180,9 +180,9 @@ impl Fault {
 
 /// Returns the endless sequence of rounds for `seed`: first each fault once on its own, in random order, and
 /// then mostly pairs of faults.
-pub(super) fn rounds(seed: u64, is_balanced: bool) -> impl Iterator<Item = Round> {
+pub(super) fn rounds(seed: u64) -> impl Iterator<Item = Round> {
     let mut rng = SeededRng::new(seed);
-    let all = Fault::all(is_balanced);
+    let all = Fault::all();
     let mut untried = all.clone();
     std::iter::from_fn(move || {
         if !untried.is_empty() {
@@ -214,7 +214,8 @@ fn random_duration_ms(rng: &mut SeededRng) -> u32 {
 }
 
 fn single_event(fault: Fault, rng: &mut SeededRng) -> FaultEvent {
-    let waits_for_recovery = fault.disabled_role().is_some() && rng.below(2) == 0;
+    let waits_for_recovery =
+        matches!(fault, Fault::SilentPort(..)) || fault.disabled_role().is_some() && rng.below(2) == 0;
     let duration = if waits_for_recovery {
         FaultDuration::UntilTrafficRecovers
     } else {
@@ -241,9 +242,7 @@ impl fmt::Display for FaultEvent {
             Fault::Restart(role) => write!(f, "{role} is ended in order")?,
             Fault::Drain(role) => write!(f, "{role} is drained")?,
             Fault::Unplug(role, segment) => write!(f, "the {} cable of {role} is out", segment.name())?,
-            Fault::SilentStandbyPort(segment) => {
-                write!(f, "the {} port of the standby is silent", segment.name())?
-            }
+            Fault::SilentPort(role, segment) => write!(f, "the {} port of {role} is silent", segment.name())?,
             Fault::SyncLoss(LossDirection::Both, percent) => write!(f, "{percent} % loss between the nodes")?,
             Fault::SyncLoss(LossDirection::From(role), percent) => {
                 write!(f, "{percent} % loss from {role} to the other node")?;
@@ -253,6 +252,9 @@ impl fmt::Display for FaultEvent {
         }
         match self.duration {
             FaultDuration::Ms(ms) => write!(f, " for {:.1} s", f64::from(ms) / 1e3),
+            FaultDuration::UntilTrafficRecovers if matches!(self.fault, Fault::SilentPort(..)) => {
+                f.write_str(" until both nodes report it")
+            }
             FaultDuration::UntilTrafficRecovers => f.write_str(" until all are served without it"),
         }
     }
@@ -280,7 +282,7 @@ mod tests {
     /// Fails if the schedule depends on anything but the seed, or ignores the seed.
     #[test]
     fn seed_determines_schedule() {
-        let first = |seed| rounds(seed, true).take(200).collect::<Vec<_>>();
+        let first = |seed| rounds(seed).take(200).collect::<Vec<_>>();
         assert_eq!(first(7), first(7));
         assert_ne!(first(7), first(8));
     }
@@ -288,8 +290,8 @@ mod tests {
     /// Fails if a short run can miss a kind of fault.
     #[test]
     fn every_fault_runs_once_before_repeats() {
-        let all = Fault::all(true);
-        let first_rounds: Vec<_> = rounds(3, true).take(all.len()).collect();
+        let all = Fault::all();
+        let first_rounds: Vec<_> = rounds(3).take(all.len()).collect();
         assert!(first_rounds.iter().all(|round| round.events.len() == 1));
         assert!(all.iter().all(|fault| first_rounds.iter().any(|round| round.events[0].fault == *fault)));
     }
@@ -298,7 +300,7 @@ mod tests {
     #[test]
     fn overlapping_faults_stay_within_guarantees() {
         let mut pairs = 0;
-        for round in (0..50).flat_map(|seed| rounds(seed, true).take(200)) {
+        for round in (0..50).flat_map(|seed| rounds(seed).take(200)) {
             let [a, b] = &round.events[..] else { continue };
             pairs += 1;
             let [a, b] = [a.fault, b.fault];

@@ -84,6 +84,7 @@ mod routes;
 mod services;
 mod session_ttl;
 mod sessions;
+mod silent_ports;
 mod status_page;
 mod tc_mode;
 mod tcp_resets;

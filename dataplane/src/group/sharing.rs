@@ -120,9 +120,12 @@ impl SharedHosts {
         store_timestamp(&self.answered_at_by_port[usize::from(port.0)], now);
     }
 
-    pub(crate) fn has_answer_within(&self, port: PortId, ms: u64, now: Now) -> bool {
+    pub fn answered_at(&self, port: PortId) -> Option<Now> {
         load_atomic_timestamp(&self.answered_at_by_port[usize::from(port.0)])
-            .is_some_and(|at| now.ms_since(at) <= ms)
+    }
+
+    pub(crate) fn has_answer_within(&self, port: PortId, ms: u64, now: Now) -> bool {
+        self.answered_at(port).is_some_and(|at| now.ms_since(at) <= ms)
     }
 
     pub fn is_port_silent(&self, port: PortId, now: Now) -> bool {

@@ -359,6 +359,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         worker_saturation_note: Mutex::default(),
         reported_incarnations: Mutex::default(),
         unreplicated_peers: Mutex::default(),
+        port_probes: Mutex::default(),
         is_stopping: AtomicBool::default(),
         config_file_at_start: None,
         worker_event_handler,

@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_api as api;
 use tidegate_health::condition::Condition;
+use tidegate_health::port_probes::PortProbeTracker;
 use tidegate_rules::PolicyFile;
 use tidegate_sync::cluster::NodeId;
 use tidegate_sync_net::blocking::run_blocking;
@@ -77,6 +78,8 @@ pub(crate) struct Node {
     /// Differences between this node and its peers, such as an MTU, that the operator has accepted with `node
     /// accept`.
     pub(crate) accepted_peer_differences: AcceptedReadinessDifferences,
+    /// What this node and its peers know from the standbys' probes.
+    pub(crate) port_probes: Mutex<PortProbeTracker>,
     /// Current problems to report to the operator.
     pub(crate) problems: Arc<ProblemRegistry>,
     /// The live peers with which this node has found replication to fail.

@@ -188,6 +188,12 @@ pub enum Condition {
     NotOnPreferredNode(String),
     /// A standby of a group with `balance` carries no hosts.
     NotSharing(String),
+    /// The active node has stopped answering a standby's [probes](../operating/failover.md#silent-ports) on a port, or its
+    /// virtual MAC address is filtered there.
+    SilentPort(String),
+    /// The active node does not answer a standby's probes on a port that has never answered, has just come up, or has
+    /// been accepted.
+    PortUnproved(String),
     /// An interface cannot receive its group's `virtual_mac`, so this node announces its own MAC address there.
     VirtualMacUnused {
         port: String,
@@ -642,6 +648,16 @@ impl Condition {
             }
             Self::NotSharing(text) => {
                 reported("not_sharing", Note, Nothing, text, "run `tidegate group show ID`")
+            }
+            Self::SilentPort(text) => reported(
+                "silent_port",
+                Warning,
+                Nothing,
+                text,
+                "check both nodes' switch ports, and add a `neighbour` monitor",
+            ),
+            Self::PortUnproved(text) => {
+                reported("port_unproved", Note, Nothing, text, "test the port with a switchover")
             }
             Self::VirtualMacUnused { port, reason } => own(
                 "virtual_mac_unused",

@@ -10,6 +10,7 @@
 //! | [`report`] | The readiness report that nodes exchange |
 //! | [`comparison`], [`routes`] | What this node is missing compared with its peers |
 //! | [`peers`] | The conditions that depend on which node is healthier |
+//! | [`port_probes`] | The ports on which a standby cannot reach the active node |
 //! | [`drained`] | Which drained peers no longer receive traffic |
 //! | [`replication`] | Whether replication with each peer makes progress |
 //! | [`service`] | For how long the failure of a service counts against a node |
@@ -24,6 +25,7 @@ pub mod drained;
 pub mod group;
 pub mod issue;
 pub mod peers;
+pub mod port_probes;
 pub mod replication;
 pub mod report;
 mod role_fault;

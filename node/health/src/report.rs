@@ -1,6 +1,7 @@
 //! The readiness report that nodes exchange about once per second, and the result of comparing the reports.
 
 use crate::issue::{PortDownCause, ReadinessIssue};
+use crate::port_probes::PortProbeReport;
 use crate::service::ServiceStanding;
 use crate::uplink::UplinkHealth;
 use serde::{Deserialize, Serialize};
@@ -64,6 +65,9 @@ pub struct NodeReadiness {
     /// The results of the node's own probes, by uplink and family. Releases up to 0.6.0 do not send this.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub probe_results: BTreeMap<String, UplinkHealth>,
+    /// Releases up to 0.9.0 do not send this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_probes: Option<PortProbeReport>,
 }
 
 /// A node's ability to forward the traffic that routers send to it, ordered from best to worst.

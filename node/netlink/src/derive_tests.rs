@@ -14,6 +14,7 @@ fn ethernet_link(ifindex: u32, name: &str) -> KernelLink {
         mtu: 1500,
         admin_up: true,
         oper_up: true,
+        carrier_changes: 0,
         is_vlan: false,
         in_vrf: false,
         alternative_names: Vec::new(),

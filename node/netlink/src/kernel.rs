@@ -56,6 +56,8 @@ pub struct KernelLink {
     pub admin_up: bool,
     /// True if the interface is administratively up and has carrier.
     pub oper_up: bool,
+    /// The number of times that the carrier has come or gone.
+    pub carrier_changes: u32,
     pub is_vlan: bool,
     pub in_vrf: bool,
     pub alternative_names: Vec<String>,

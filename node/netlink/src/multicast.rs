@@ -173,6 +173,7 @@ mod tests {
                 mtu: 1500,
                 admin_up: true,
                 oper_up: true,
+                carrier_changes: 0,
                 is_vlan: false,
                 in_vrf: false,
                 alternative_names: Vec::new(),

@@ -23,6 +23,7 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
         mtu: 0,
         admin_up: message.header.flags.contains(LinkFlags::Up),
         oper_up: message.header.flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
+        carrier_changes: 0,
         is_vlan: false,
         in_vrf: false,
         alternative_names: Vec::new(),
@@ -36,6 +37,7 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
                     .filter_map(|it| if let Prop::AltIfName(name) = it { Some(name) } else { None });
                 link.alternative_names = names.cloned().collect();
             }
+            LinkAttribute::CarrierChanges(count) => link.carrier_changes = *count,
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Address(bytes) if message.header.link_layer_type == LinkLayerType::Ether => {
                 link.mac = <[u8; 6]>::try_from(bytes.as_slice()).ok().map(Mac);

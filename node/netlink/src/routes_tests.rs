@@ -63,6 +63,7 @@ fn default_kernel_tables() -> KernelTables {
             mtu: 1500,
             admin_up: true,
             oper_up: true,
+            carrier_changes: 0,
             in_vrf: false,
             alternative_names: Vec::new(),
             is_vlan: false,

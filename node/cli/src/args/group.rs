@@ -89,7 +89,8 @@ Examples:
   tidegate node accept --again way:wan")]
     Accept {
         /// Differences to accept: way:ZONE (the route to a zone), table:ID (a routing table that an `ip rule`
-        /// selects), zone:PORT (an interface's zone), mtu:PORT (an interface's MTU) or service:NAME (a virtual service without its program). PORT is the name of a `[[port]]`.
+        /// selects), zone:PORT (an interface's zone), mtu:PORT (an interface's MTU), service:NAME (a virtual service without its program)
+        /// or silent:PORT (a port on which the nodes are isolated from each other). PORT is the name of a `[[port]]`.
         names: Vec<String>,
         /// Undo the acceptance, so that the difference counts as a problem again.
         #[arg(long, requires = "names")]

@@ -1,6 +1,7 @@
 //! Finds the conditions that have no effect on where traffic goes.
 
 use crate::node::Node;
+use crate::readiness::silent_ports;
 use crate::redundancy::report as group_report;
 use crate::services::virtual_services::{describe_missing_addresses, describe_unanswered_services};
 use crate::telemetry::log_queue;
@@ -37,6 +38,7 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
     if !node.is_witness() {
         add_dataplane_conditions(node, details, conditions);
         conditions.extend(group_report::conditions(&node.core, &node.redundancy, details.groups));
+        conditions.extend(silent_ports::conditions(node));
     }
     conditions.extend(node.problems.conditions());
     if pending_writes::longest_wait() >= DISK_STALL_TIME {

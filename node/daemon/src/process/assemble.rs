@@ -204,6 +204,7 @@ pub(crate) fn assemble_node(
         accepted_peer_differences: AcceptedReadinessDifferences::load(&core.config.cluster.state_directory),
         problems: Arc::default(),
         unreplicated_peers: Mutex::default(),
+        port_probes: Mutex::default(),
         is_stopping: AtomicBool::default(),
         config_file_at_start: health::read_config_file(&core.config),
         commit_confirm: CommitConfirm::default(),

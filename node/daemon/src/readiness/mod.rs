@@ -7,11 +7,13 @@
 //! | `routes` | Reports this node's routes |
 //! | `rule_routes_file` | Saves the routes that this node has had in the rules' tables |
 //! | `session_routes` | Finds replicated sessions whose hosts this node has no route to |
+//! | `silent_ports` | Finds the ports on which a standby cannot reach the active node |
 
 mod quiet_ports;
 mod routes;
 mod rule_routes_file;
 mod session_routes;
+pub(crate) mod silent_ports;
 
 use crate::member_client::{MemberRequestError, RemoteMember};
 use crate::node::Node;
@@ -71,12 +73,14 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
             let next_query_at: Instant = Instant::now() + delay;
             while Instant::now() < next_query_at {
                 checker.update_route_failover(&node).await;
+                silent_ports::evaluate(&node);
                 sleep(ROUTE_CHECK_INTERVAL.min(next_query_at.saturating_duration_since(Instant::now())))
                     .await;
             }
         }
         checker.apply_route_failover(&node, RouteFailoverDecision::default()).await;
         checker.apply_peer_addresses(&node, BTreeSet::new()).await;
+        *lock(&node.port_probes) = Default::default();
         node.redundancy.publish_readiness_comparison(ReadinessComparison::default());
         node.core.membership.update_policy_enforcement(|enforcement| enforcement.newest_peer_revision = None);
     }
@@ -98,14 +102,19 @@ impl ReadinessChecker {
     /// check.
     async fn compare_and_publish_issues(&mut self, node: &Arc<Node>) -> Duration {
         let others = node.other_forwarding_nodes();
-        self.comparator.set_peers(&others.iter().map(|other| other.id).collect::<Vec<u16>>());
+        let peer_ids: Vec<u16> = others.iter().map(|other| other.id).collect();
+        self.comparator.set_peers(&peer_ids);
+        lock(&node.port_probes).set_peers(&peer_ids);
+        silent_ports::probe_own_addresses(node);
+        let asked_at: Now = node.core.clock.now();
         let mut reporters = alive_nodes(node);
         let responses = join_all(others.iter().map(|other| query_readiness(node, other))).await;
         let mut all_responded = true;
         let mut newest_peer_revision = None;
         for (other, response) in others.iter().zip(responses) {
             match response {
-                Ok(readiness) => {
+                Ok(mut readiness) => {
+                    lock(&node.port_probes).record_report((node.id(), other.id), &mut readiness, asked_at);
                     newest_peer_revision = newest_peer_revision.max(readiness.policy_revision);
                     self.comparator.record_report(other.id, readiness, node.core.clock.now());
                 }

@@ -26,6 +26,10 @@ const SLAAC_PREFIX_LEN: u8 = 64;
 const NEIGHBOUR_FIRST_REPLY_GRACE_MS: u64 = 3_000;
 /// Time in which all nodes notice a change of an uplink's carrier. The kernel can delay its report by a second.
 const CARRIER_SETTLING_MS: u64 = 1_500;
+/// Time in which all nodes notice the loss of a neighbour. Each starts to probe it once a second.
+const NEIGHBOUR_LOSS_SETTLING_MS: u64 = 2_000;
+/// The same for its return. A failed neighbour is asked every one or two seconds, and a request may be lost.
+const NEIGHBOUR_RETURN_SETTLING_MS: u64 = 4_000;
 
 /// This node's priority, health and virtual addresses for all groups.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -149,8 +153,15 @@ pub(super) struct MonitorAndPrefixHistory {
     /// Prefixes advertised on each interface, with the time at which the interface lost the prefix, if it
     /// has.
     advertised_prefix_lost_at: BTreeMap<(PortId, Ipv6Net), Option<Now>>,
-    /// Whether each uplink port has carrier, and when that changed if it is still settling.
-    uplink_carriers: BTreeMap<String, (bool, Option<Now>)>,
+    settling_monitors: Vec<SettlingMonitor>,
+}
+
+/// An uplink's carrier or a monitored neighbour. These can change for all nodes at once.
+struct SettlingMonitor {
+    monitor: HealthMonitor,
+    is_up: bool,
+    /// `None` unless the last change is still settling.
+    settles_at: Option<Now>,
 }
 
 impl MonitorAndPrefixHistory {
@@ -162,7 +173,7 @@ impl MonitorAndPrefixHistory {
     ) -> LocalGroupState {
         self.trackers.retain(|id, _| groups.iter().any(|group| group.id == *id));
         self.track_first_neighbour_replies(groups, inputs);
-        self.track_uplink_carriers(inputs);
+        self.track_settling_monitors(inputs);
         let mut local = LocalGroupState::default();
         let mut addresses = VirtualAddresses::default();
         let ports = (0..).map(PortId).zip(inputs.port_configs);
@@ -291,23 +302,37 @@ impl MonitorAndPrefixHistory {
         }
     }
 
-    pub(super) fn is_carrier_settling(&self) -> bool {
-        self.uplink_carriers.values().any(|(_, since)| since.is_some())
+    pub(super) fn is_any_monitor_settling(&self) -> bool {
+        self.settling_monitors.iter().any(|it| it.settles_at.is_some())
     }
 
-    fn track_uplink_carriers(&mut self, inputs: &HealthInputs<'_>) {
-        let before = std::mem::take(&mut self.uplink_carriers);
-        for port in inputs.uplink_ports {
-            let has_carrier = inputs.port_id(port).is_some_and(|id| inputs.has_carrier(id));
-            let changed_at = before.get(port).and_then(|(had_carrier, changed_at)| {
-                changed_at.or((*had_carrier != has_carrier).then_some(inputs.now))
+    fn track_settling_monitors(&mut self, inputs: &HealthInputs<'_>) {
+        let uplinks = inputs.uplink_ports.iter().map(|port| HealthMonitor::Port(port.as_str().into()));
+        let neighbours =
+            self.neighbour_first_reply_awaited_since.keys().copied().map(HealthMonitor::Neighbour);
+        let track = |monitor: HealthMonitor| {
+            let is_up: bool = match &monitor {
+                HealthMonitor::Port(port) => inputs.port_id(port).is_some_and(|id| inputs.has_carrier(id)),
+                _ => {
+                    self.is_monitor_in_initial_grace(&monitor, inputs.now)
+                        || inputs.evaluate_monitor(&monitor).is_none()
+                }
+            };
+            let before: Option<&SettlingMonitor> =
+                self.settling_monitors.iter().find(|it| it.monitor == monitor);
+            let after_ms = |ms: u64| Some(Now(inputs.now.0 + ms));
+            let settles_at: Option<Now> = before.and_then(|before| match monitor {
+                _ if before.is_up == is_up => before.settles_at,
+                // A carrier that keeps flapping must not hide its failure.
+                HealthMonitor::Port(_) => before.settles_at.or(after_ms(CARRIER_SETTLING_MS)),
+                _ => after_ms(if is_up { NEIGHBOUR_RETURN_SETTLING_MS } else { NEIGHBOUR_LOSS_SETTLING_MS }),
             });
-            let settling_since = changed_at.filter(|at| inputs.now.ms_since(*at) < CARRIER_SETTLING_MS);
-            self.uplink_carriers.insert(port.clone(), (has_carrier, settling_since));
-        }
+            SettlingMonitor { monitor, is_up, settles_at: settles_at.filter(|at| inputs.now < *at) }
+        };
+        self.settling_monitors = uplinks.chain(neighbours).map(track).collect();
     }
 
-    /// While an uplink's carrier settles, it counts as up on the active node and as down on a standby. A modem that
+    /// While a monitor settles, it counts as up on the active node and as down on a standby. A modem or router that
     /// restarts therefore moves no group, whichever node notices first.
     fn evaluate_settled(
         &self,
@@ -316,13 +341,10 @@ impl MonitorAndPrefixHistory {
         inputs: &HealthInputs<'_>,
     ) -> Option<ReadinessIssue> {
         let issue = inputs.evaluate_monitor(monitor);
-        match monitor {
-            HealthMonitor::Port(port) if matches!(self.uplink_carriers.get(&**port), Some((_, Some(_)))) => {
-                (!inputs.active_groups.contains(&group))
-                    .then(|| issue.unwrap_or(ReadinessIssue::MonitorHoldDown))
-            }
-            _ => issue,
+        if !self.settling_monitors.iter().any(|it| it.monitor == *monitor && it.settles_at.is_some()) {
+            return issue;
         }
+        (!inputs.active_groups.contains(&group)).then(|| issue.unwrap_or(ReadinessIssue::MonitorHoldDown))
     }
 
     /// Returns true if a neighbour monitor is still in its initial grace period.

@@ -163,8 +163,10 @@ fn penalty_persists_during_hold_time() {
         (5, 4),
         "{all_failed:?}"
     );
-    assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 10_999)), penalty::MINOR_ISSUE);
-    assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 11_000)), 0);
+    // The neighbour's return has to settle first.
+    assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 2_000)), 2);
+    assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 11_999)), penalty::MINOR_ISSUE);
+    assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 12_000)), 0);
 }
 
 #[test]
@@ -177,6 +179,7 @@ fn down_port_reports_actual_cause() {
             mtu: 1500,
             admin_up,
             oper_up,
+            carrier_changes: 0,
             is_vlan: false,
             in_vrf: false,
             alternative_names: Vec::new(),
@@ -250,6 +253,7 @@ fn new_neighbour_monitor_has_grace_period() {
     let penalty = |local: &LocalGroupState| local.election_inputs[0].health_penalty;
     assert_eq!(penalty(&evaluate(&mut history, &no_neighbours, false, 100)), 0);
     assert_eq!(penalty(&evaluate(&mut history, &no_neighbours, false, 3_100)), 2);
+    evaluate(&mut history, &healthy_network(), false, 4_000);
     assert_eq!(penalty(&evaluate(&mut history, &healthy_network(), false, 20_000)), 0);
     assert_eq!(penalty(&evaluate(&mut history, &no_neighbours, false, 20_001)), 2, "it has answered before");
 }
@@ -359,20 +363,7 @@ fn settling_uplink_carrier_favours_the_active_node() {
         let (mut history, mut forwarding) = (MonitorAndPrefixHistory::default(), healthy_network());
         let failures = steps.map(|(now, is_up)| {
             forwarding.port_infos[0].up = is_up;
-            let inputs = HealthInputs {
-                uplink_ports: &["outside".to_owned()],
-                services: &BTreeMap::new(),
-                node_name: "fw-1",
-                port_configs: &[port_config("outside"), port_config("inside")],
-                forwarding: &forwarding,
-                port_runtimes: &PortRuntimeMap::default(),
-                yield_reasons: GroupYieldReasons::default(),
-                node_id: 1,
-                active_groups,
-                comparison: &ReadinessComparison::default(),
-                now: Now(now),
-            };
-            let local = history.evaluate_groups(&policy_groups(), &inputs);
+            let local = evaluate_in_role(&mut history, &forwarding, active_groups, now);
             local.groups[&GroupId(1)]
                 .self_detected_issues
                 .iter()
@@ -380,4 +371,49 @@ fn settling_uplink_carrier_favours_the_active_node() {
         });
         assert_eq!(failures, expected);
     }
+}
+
+fn evaluate_in_role(
+    history: &mut MonitorAndPrefixHistory,
+    forwarding: &ForwardingState,
+    active_groups: &[GroupId],
+    now: u64,
+) -> LocalGroupState {
+    let inputs = HealthInputs {
+        uplink_ports: &["outside".to_owned()],
+        services: &BTreeMap::new(),
+        node_name: "fw-1",
+        port_configs: &[port_config("outside"), port_config("inside")],
+        forwarding,
+        port_runtimes: &PortRuntimeMap::default(),
+        yield_reasons: GroupYieldReasons::default(),
+        node_id: 1,
+        active_groups,
+        comparison: &ReadinessComparison::default(),
+        now: Now(now),
+    };
+    history.evaluate_groups(&policy_groups(), &inputs)
+}
+
+/// Fails if the active node looks worse than the standby at any time, or if a lasting difference has no effect.
+#[test]
+fn restarting_router_moves_no_group_whichever_node_notices_first() {
+    let mut without_router = healthy_network();
+    without_router.neighbour_macs = Default::default();
+    let networks = [healthy_network(), without_router];
+    let penalties = |active_groups: &[GroupId], outage_ms: std::ops::Range<u64>| -> Vec<_> {
+        let mut history = MonitorAndPrefixHistory::default();
+        let penalty = |now| {
+            let network = &networks[usize::from(outage_ms.contains(&now))];
+            evaluate_in_role(&mut history, network, active_groups, now).election_inputs[0].health_penalty
+        };
+        (0..40_000).step_by(100).map(penalty).collect()
+    };
+    let active = penalties(&[GroupId(1)], 10_000..20_000);
+    for (lost_at, returned_at) in [(8_500, 17_000), (8_500, 23_000), (11_500, 17_000), (11_500, 23_000)] {
+        let standby = penalties(&[], lost_at..returned_at);
+        let is_harmless = |(active, standby): (&_, &_)| active <= standby || *active <= penalty::MINOR_ISSUE;
+        assert!(active.iter().zip(&standby).all(is_harmless), "{lost_at}..{returned_at}");
+    }
+    assert_eq!((active[119], active[121], penalties(&[], 0..0)[121]), (0, 2, 0));
 }

@@ -41,7 +41,7 @@ use notify::GroupChangeNotifier;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_config::Config;
-use tidegate_dataplane::group::{ActiveGroups, GroupId};
+use tidegate_dataplane::group::{ActiveGroups, GroupId, VirtualAddresses};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_health::group::GroupHealth;
@@ -69,7 +69,7 @@ pub(crate) struct ElectionSnapshot {
     /// The forwarding advertisements of the reachable nodes, by node number.
     pub(crate) forwarding_adverts: BTreeMap<u16, ForwardingAdvert>,
     /// Nodes that are reachable, directly or through other members.
-    reachable_nodes: Vec<NodeIncarnation>,
+    pub(crate) reachable_nodes: Vec<NodeIncarnation>,
     /// Nodes whose heartbeats have stopped, unlike those that have yet to send their first.
     silent_nodes: Vec<u16>,
     /// Groups whose addresses another node has recently claimed on the network.
@@ -199,6 +199,11 @@ impl RedundancyState {
 
     fn local_state(&self) -> Arc<LocalGroupState> {
         self.local_state.borrow().clone()
+    }
+
+    /// Returns the virtual addresses on the interfaces that this node has.
+    pub(crate) fn virtual_addresses(&self) -> Arc<VirtualAddresses> {
+        self.local_state.borrow().virtual_addresses.clone()
     }
 
     /// Returns the latest readiness comparison with the peers.

@@ -29,7 +29,7 @@ const SHUTDOWN_HANDOVER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time to keep forwarding after a handover, so that hosts can learn the new active node. It covers two
 /// announcements.
 pub(crate) const FORWARDING_TIME_AFTER_HANDOVER: Duration = Duration::from_millis(250);
-/// Evaluation interval while a standalone node waits to become active, or an uplink's carrier settles.
+/// Evaluation interval while a standalone node waits to become active, or a monitor settles.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks the policy, interfaces and neighbours, and runs the `group.notify` command. Never returns.
@@ -123,7 +123,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             standalone = None;
         }
         let needs_fast_poll = standalone.as_ref().is_some_and(StandaloneElection::is_waiting_to_activate)
-            || history.is_carrier_settling();
+            || history.is_any_monitor_settling();
         tokio::select! {
             _ = tick.tick() => {
                 probe_monitored_neighbours(core, groups, &inputs);

@@ -9,6 +9,7 @@ use tidegate_api::{
 };
 use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::issue::{describe_issues, without_consequences};
+use tidegate_health::port_probes::SilentPort;
 
 /// The sync state and readiness of the nodes.
 pub(crate) struct ClusterReadiness {
@@ -20,6 +21,8 @@ pub(crate) struct ClusterReadiness {
     pub(crate) failed_links: BTreeSet<(u16, u16)>,
     /// True while some node has restored sessions that a peer lacks.
     pub(crate) is_handover_running: bool,
+    /// The ports on which a standby gets no answers from the active node, each with the standby's ID.
+    pub(crate) silent_ports: Vec<(u16, SilentPort)>,
 }
 
 impl ClusterReadiness {
@@ -88,6 +91,19 @@ fn member_loss_impact(
             let mut issues = nodes.new_issues_after_failover(it.node_id, lost_member.node_id);
             issues.retain(|issue| matches!(issue, ReadinessIssue::NoRuleRoute { .. }));
             Some(format!("node {} would remain but {}", it.node, describe_unreadiness(&issues)?))
+        }));
+    }
+    for standby in others() {
+        let is_between = |(id, it): &&(u16, SilentPort)| {
+            [*id, it.active_node].map(u64::from) == [standby.node_id, lost_member.node_id]
+        };
+        let ports: BTreeSet<&str> =
+            nodes.silent_ports.iter().filter(is_between).map(|(_, it)| &*it.port).collect();
+        problems.extend(ports.iter().map(|port| {
+            format!(
+                "node {} might be unable to forward on port {port}, where its probes get no answer",
+                standby.node
+            )
         }));
     }
     let is_cut_off =
@@ -261,6 +277,7 @@ mod tests {
 
     fn cluster_readiness(in_sync: &[u64]) -> ClusterReadiness {
         ClusterReadiness {
+            silent_ports: Vec::new(),
             in_sync_node_ids: in_sync.to_vec(),
             is_handover_running: false,
             issues_by_node: BTreeMap::new(),

@@ -259,6 +259,7 @@ impl Node {
                 .cluster_view()
                 .is_some_and(|it| it.restart.is_handover_running),
             issues_by_node: readiness::issues_by_node(self),
+            silent_ports: readiness::silent_ports::faults(self),
         }
     }
 

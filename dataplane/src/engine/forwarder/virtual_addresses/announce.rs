@@ -3,7 +3,7 @@
 
 use super::sharing::InvitationWalk;
 use super::virtual_mac::SwitchUpdates;
-use super::{ROUTER_LIFETIME_S, VirtualAddressState, write_router_advert};
+use super::{ROUTER_LIFETIME_S, VirtualAddressState, is_up, write_router_advert};
 use crate::addr::Mac;
 use crate::engine::{Forwarder, ShardState};
 use crate::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
@@ -138,7 +138,7 @@ impl Forwarder {
             self.announce_group(state, progress, &configured, now);
         }
         self.virtual_addresses.announcements = announcements;
-        self.probe_balanced_groups(state, last_checked_at, now);
+        self.probe_ports(state, last_checked_at, now);
     }
 
     fn announce_group(
@@ -198,6 +198,7 @@ impl Forwarder {
             (progress.next_router_advert_at, progress.switch_updates) = (now, SwitchUpdates::default());
         }
         self.update_switches(
+            state,
             progress.group,
             &mut progress.switch_updates,
             OUTBOX_SLOTS_RESERVED_FOR_REPLIES,
@@ -209,7 +210,9 @@ impl Forwarder {
             for (index, entry) in configured.addresses.iter().enumerate().skip(progress.next_address_index) {
                 let is_skipped: bool =
                     progress.is_periodic && self.virtual_addresses.is_shared(entry.group, entry.port);
-                if entry.group == progress.group && !is_skipped && !self.announce_address(state, entry, round)
+                if entry.group == progress.group
+                    && !is_skipped
+                    && !self.announce_address(state, entry, round, now)
                 {
                     progress.next_address_index = index;
                     return;
@@ -264,7 +267,9 @@ impl Forwarder {
         let group_addresses = || configured.addresses.iter().filter(|entry| entry.group == group);
         for (index, entry) in group_addresses().enumerate() {
             let is_first = group_addresses().take(index).all(|earlier| earlier.port != entry.port);
-            if let Some(own_mac) = state.routes.port(entry.port).filter(|_| is_first).map(|info| info.mac) {
+            if let Some(own_mac) =
+                state.routes.port(entry.port).filter(|it| is_first && it.up).map(|it| it.mac)
+            {
                 self.outbox.push(entry.port, |out| build::address_request(out, entry.address, None, own_mac));
             }
         }
@@ -296,7 +301,17 @@ impl Forwarder {
     }
 
     /// Queues one round's packets for an address. Returns false if the outbox is too full and the caller must retry.
-    fn announce_address(&mut self, state: &mut ShardState, entry: &VirtualAddress, round: Round) -> bool {
+    fn announce_address(
+        &mut self,
+        state: &mut ShardState,
+        entry: &VirtualAddress,
+        round: Round,
+        now: Now,
+    ) -> bool {
+        if !is_up(state, entry.port) {
+            return true;
+        }
+        self.virtual_addresses.active_groups.record_announcement(entry.group, now);
         let routes = Arc::clone(&state.routes);
         let gateways = routes.gateways_on(entry.port, entry.address.is_v4());
         if self.outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 + gateways.len() {
@@ -352,9 +367,8 @@ impl Forwarder {
         router: &RouterAdvertConfig,
         lifetime_s: u16,
     ) -> bool {
-        let Some(mac) = self.virtual_addresses.gateway_mac(state, router.group, router.port) else {
-            return true;
-        };
+        let mac: Option<Mac> = self.virtual_addresses.gateway_mac(state, router.group, router.port);
+        let Some(mac) = mac.filter(|_| is_up(state, router.port)) else { return true };
         if self.outbox.free_packet_slots() <= OUTBOX_SLOTS_RESERVED_FOR_REPLIES {
             return false;
         }

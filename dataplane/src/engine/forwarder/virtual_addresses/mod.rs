@@ -30,6 +30,8 @@ use std::sync::Arc;
 const ROUTER_LIFETIME_S: u16 = 1_800;
 /// Minimum interval between events that report the same host's claim to a virtual address.
 const ADDRESS_CONFLICT_REPORT_INTERVAL_MS: u64 = 1_000;
+/// A switch returns this node's own announcements within this time, if it reflects them.
+const REFLECTION_TIME_MS: u64 = 1_000;
 
 /// Offset of the ICMPv6 header in a ping that [`OnLinkControlMessage`] has parsed. Such a ping has no extension
 /// headers.
@@ -54,8 +56,7 @@ pub(in crate::engine) struct VirtualAddressState {
     probe_mark: Option<[u8; 8]>,
     /// The hosts that have asked the active node for their gateway, with the time at which to invite them.
     pending_invitations: VecDeque<(Now, PortId, Mac)>,
-    /// One address for each interface of each group with `balance`.
-    probed_addresses: Vec<VirtualAddress>,
+    probed_ports: Vec<port_probes::ProbedPort>,
 }
 
 impl VirtualAddressState {
@@ -132,7 +133,7 @@ impl Forwarder {
         sorted_index.sort_unstable();
         *last_claims = vec![None; configured.addresses.len()];
         *announcements = announce::rebuild_announcement_progress(announcements, &previous, configured);
-        self.virtual_addresses.probed_addresses = port_probes::probed_addresses(configured);
+        self.virtual_addresses.probed_ports = port_probes::probed_ports(configured);
         self.virtual_addresses.allocate_invitations();
         self.withdraw_removed_router_adverts(state, &previous);
         previous
@@ -407,16 +408,22 @@ impl Forwarder {
             self.virtual_addresses.configured.virtual_macs.iter().any(|it| it.mac == mac);
         // This node's own frames may come back, from a hypervisor or on another interface on the same segment. With a
         // virtual MAC address, only the destination tells a peer's frame from those.
-        let is_own_frame: bool = state.routes.ports().any(|info| info.mac == mac)
-            || is_virtual_mac && is_contested && !frame.data().starts_with(&state.routes.port(port)?.mac.0);
-        if !is_own_frame {
-            self.virtual_addresses.active_groups.record_address_claimed_by_peer(
-                entry.group,
-                mac,
-                is_virtual_mac,
-                is_request,
-                now,
-            );
+        let may_be_own: bool =
+            is_virtual_mac && is_contested && !frame.data().starts_with(&state.routes.port(port)?.mac.0);
+        // A broadcast that this node has not just sent is another router's. That is reported, but moves no group.
+        let active_groups: &ActiveGroups = &self.virtual_addresses.active_groups;
+        let is_foreign_broadcast: bool = frame.data()[0] & 1 != 0
+            && !active_groups.has_announced_within(entry.group, REFLECTION_TIME_MS, now);
+        if state.routes.ports().all(|info| info.mac != mac) && (!may_be_own || is_foreign_broadcast) {
+            if !may_be_own {
+                active_groups.record_address_claimed_by_peer(
+                    entry.group,
+                    mac,
+                    is_virtual_mac,
+                    is_request,
+                    now,
+                );
+            }
             let last_claim = &mut self.virtual_addresses.last_claims[index];
             let is_repeat = |(reported_at, previous_mac, was_contested): (Now, Mac, bool)| {
                 previous_mac == mac
@@ -435,6 +442,12 @@ impl Forwarder {
         }
         Some(DROP_WITHOUT_REPLY)
     }
+}
+
+/// Nothing may be announced on an interface that is down. Its socket would keep the frames until the interface returns,
+/// when another node may be active.
+fn is_up(state: &ShardState, port: PortId) -> bool {
+    state.routes.port(port).is_some_and(|info| info.up)
 }
 
 /// Returns true if the zone's services allow a ping from `source`, or if there is no zone or policy.

@@ -106,7 +106,7 @@ impl Forwarder {
                     now,
                 );
                 if is_for_this_node {
-                    hosts.record_answer(port, now);
+                    addresses.record_port_answer(&entry, now);
                 }
             }
             Some(_) if !is_balanced || !addresses.active_groups.is_sharing(entry.group, now) => {}

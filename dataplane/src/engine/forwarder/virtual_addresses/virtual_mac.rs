@@ -1,7 +1,7 @@
 //! What the active node does for a group's virtual MAC addresses
 //! (`docs/internals/virtual-addresses.md#virtual-mac-addresses`).
 
-use super::VirtualAddressState;
+use super::{VirtualAddressState, is_up};
 use crate::addr::Mac;
 use crate::engine::{Forwarder, Frame, ShardState};
 use crate::group::GroupId;
@@ -54,6 +54,7 @@ impl Forwarder {
     /// Sends the due frames from the group's addresses, while the outbox has more than `reserved_slots` free.
     pub(super) fn update_switches(
         &mut self,
+        state: &ShardState,
         group: GroupId,
         updates: &mut SwitchUpdates,
         reserved_slots: usize,
@@ -66,7 +67,9 @@ impl Forwarder {
             if self.outbox.free_packet_slots() <= reserved_slots {
                 return;
             }
-            self.outbox.push(entry.port, |out| build::switch_update(out, entry.mac));
+            if is_up(state, entry.port) {
+                self.outbox.push(entry.port, |out| build::switch_update(out, entry.mac));
+            }
             updates.sent_count += 1;
         }
         *updates = SwitchUpdates { due_at: Now(now.0 + SWITCH_UPDATE_INTERVAL_MS), sent_count: 0 };

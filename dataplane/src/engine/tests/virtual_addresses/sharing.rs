@@ -126,11 +126,19 @@ fn standby_probes_every_port_and_repeats_unanswered_probes() {
     assert_eq!([2_900, 3_100].map(|ms| hosts.is_port_silent(OUT, Now(answered_at + ms))), [false, true]);
 }
 
+/// Fails if a port that the provider isolates gets a probe every second for ever, or if a lost probe is not repeated.
 #[test]
-fn standby_without_balance_sends_no_probes() {
+fn standby_without_balance_repeats_probes_only_for_a_while() {
     let mut node = VirtualAddressLab::new();
-    node.active_groups.set_active_peer(GROUP, Some(1));
     assert_eq!(node.collect_announcements(5_000), []);
+    node.active_groups.set_active_peer(GROUP, Some(1));
+    let count = |node: &mut VirtualAddressLab| {
+        node.collect_announcements(16_000).iter().filter(|(_, port, _)| *port == OUT).count()
+    };
+    assert!(matches!(count(&mut node), 15 | 16));
+    assert_eq!(count(&mut node), 4);
+    node.receive(OUT, &probe_reply(OUT, GATEWAY));
+    assert!((11..=16).contains(&count(&mut node)));
 }
 
 /// The reply to the election's IPv6 probe goes to all hosts, but moves none.

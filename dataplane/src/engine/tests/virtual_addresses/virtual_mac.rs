@@ -87,7 +87,7 @@ fn active_node_ignores_reflections() {
     let mut node = node(true);
     node.active_groups.request_address_probe(GROUP, 1);
     let mut frames: Vec<_> =
-        node.collect_announcements(4_000).into_iter().map(|(_, port, it)| (port, it)).collect();
+        node.collect_announcements(3_500).into_iter().map(|(_, port, it)| (port, it)).collect();
     frames.extend(
         node.receive(OUT, &arp(BROADCAST_MAC, 1, (PEER_MAC, "0.0.0.0"), (Mac::default(), GATEWAY))).1,
     );
@@ -119,4 +119,35 @@ fn two_active_nodes_find_each_other() {
         node.receive(OUT, &reply);
         assert!(node.active_groups.network_segment_observations(GROUP).claimed_by_other_node_at.is_some());
     }
+}
+
+/// A hypervisor may pass broadcasts, and yet deliver no frame for a second address.
+#[test]
+fn standby_probes_the_address_that_the_active_node_uses() {
+    for (claimed, destination) in [(VIRTUAL_MAC, VIRTUAL_MAC), (PEER_MAC, BROADCAST_MAC)] {
+        let mut node = node(false);
+        node.active_groups.set_active_peer(GROUP, Some(1));
+        node.receive(OUT, &arp(BROADCAST_MAC, 1, (claimed, GATEWAY), (Mac::default(), GATEWAY)));
+        let probe = arp(destination, 1, (port_mac(OUT), "0.0.0.0"), (Mac::default(), GATEWAY));
+        let frames = node.collect_announcements(1_000).into_iter().filter(|it| it.1 == OUT).map(|it| it.2);
+        assert_eq!(frames.skip(1).take(4).collect::<Vec<_>>(), vec![probe; 4]);
+    }
+}
+
+#[test]
+fn old_router_with_the_same_address_is_reported_but_moves_nothing() {
+    let mut node = node(true);
+    node.collect_announcements(5_000);
+    node.receive(OUT, &arp(BROADCAST_MAC, 1, (VIRTUAL_MAC, GATEWAY), (Mac::default(), GATEWAY)));
+    assert_eq!(node.take_conflicts(), [(OUT, GATEWAY.to_owned(), VIRTUAL_MAC)]);
+    assert_eq!(node.active_groups.network_segment_observations(GROUP), Default::default());
+}
+
+/// The socket would keep the frames, and send them when the interface returns on what is then a standby.
+#[test]
+fn nothing_is_queued_for_an_interface_that_is_down() {
+    let mut node = node(true);
+    node.lab.set_routes(RoutingSetup { link_up: [false, true], ..RoutingSetup::default() });
+    let ports: Vec<_> = node.collect_announcements(4_000).into_iter().map(|it| it.1).collect();
+    assert!(ports.contains(&IN) && !ports.contains(&OUT), "{ports:?}");
 }

@@ -8,11 +8,13 @@ use crate::readiness::{current_node_wide_issues, local_readiness};
 use std::sync::Arc;
 use tidegate_api::{AcceptReply, AcceptRequest, ForwardingFitness, NodeReadiness};
 use tidegate_health::verdict;
+use tidegate_util::lock;
 
 /// Returns this node's readiness report to another member.
 pub(in crate::control) async fn report_for_member(node: Arc<Node>) -> ApiResult<NodeReadiness> {
     let fitness: ForwardingFitness = verdict::fitness(&health::collect(&node, None).conditions);
-    Ok(NodeReadiness { fitness, ..local_readiness(&node) })
+    let port_probes = Some(lock(&node.port_probes).report(node.core.clock.now()));
+    Ok(NodeReadiness { fitness, port_probes, ..local_readiness(&node) })
 }
 
 /// Accepts the named differences between nodes as intended, or withdraws that acceptance if `undo` is set.
@@ -28,14 +30,14 @@ pub(in crate::control) async fn accept_node_differences(
             name.split_once(':').filter(|(_, subject)| !subject.is_empty() && !subject.contains('\n'));
         parts.is_some_and(|(kind, subject)| match kind {
             "table" => subject.parse().is_ok_and(|id: u32| id.to_string() == subject),
-            _ => ["zone", "mtu", "way", "service"].contains(&kind),
+            _ => ["zone", "mtu", "way", "service", "silent"].contains(&kind),
         })
     };
     if let Some(name) = names.iter().find(|name| !is_valid_name(name)) {
         return Err(ApiError::usage(format!(
             "invalid argument `{name}`: name the difference between the nodes that you want to accept\n  \
              help: write `zone:PORT` for an interface's zone, `mtu:PORT` for its MTU, `way:ZONE` for \
-             the route to a zone, `table:NUMBER` for a routing table, or `service:NAME` for a virtual service. `tidegate status` shows the exact names"
+             the route to a zone, `table:NUMBER` for a routing table, `service:NAME` for a virtual service, or `silent:PORT` for an isolated port. `tidegate status` shows the exact names"
         )));
     }
     if !names.is_empty() {

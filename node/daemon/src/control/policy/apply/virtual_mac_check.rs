@@ -52,7 +52,9 @@ fn describe_changes<'p>(before: &'p [RedundancyGroup], after: &'p [RedundancyGro
             changes.push((
                 port,
                 message,
-                "allow the address on every node's switch port, and apply with `--confirm-within 5m`",
+                "allow the address on every node's switch port, and apply with `--confirm-within 5m`. Before you confirm, \
+                 check that a host's neighbour entry shows the virtual address, and that hosts work and `tidegate status` \
+                 says ok after a switchover to each node",
             ));
         }
     }
