@@ -92,6 +92,8 @@ struct Path {
     /// When this node learned of the first answer after `down_at`.
     proved_at: Now,
     own_address_resolved_since: Option<Now>,
+    /// When the peer last reported that this node does not answer, unless a virtual MAC address may be the cause.
+    reported_silent_at: Option<Now>,
 }
 
 /// One group's probes on one port.
@@ -147,6 +149,11 @@ impl PortProbeTracker {
                 path.record_answer(Now(asked_at.0.saturating_sub(*age_ms)), asked_at);
             }
         }
+        for silent in report.silent_ports.iter().filter(|it| it.active_node == local && !it.has_virtual_mac) {
+            self.paths
+                .entry((silent.port.clone(), peer))
+                .and_modify(|it| it.reported_silent_at = Some(asked_at));
+        }
         let known: &mut Peer = self.peers.entry(peer).or_default();
         if asked_at.ms_since(known.reported_at) > 2 * REPORT_INTERVAL_MS {
             known.reporting_since = asked_at;
@@ -195,7 +202,11 @@ impl PortProbeTracker {
         let watch: &mut Watch = self.watches.entry((probe.group, port.clone())).or_default();
         let target: Option<(u16, Option<Mac>)> = probe.active_peer.map(|peer| (peer, probe.virtual_mac));
         if std::mem::replace(&mut watch.target, target) != target {
-            (watch.quiet_since, watch.is_silent) = (now, false);
+            // A switchover repairs no port, so the previous standby's finding holds until there is an answer.
+            let reported_at: Option<Now> =
+                probe.active_peer.and_then(|peer| self.paths.get(&(port.clone(), peer))?.reported_silent_at);
+            (watch.quiet_since, watch.is_silent) =
+                (now, reported_at.is_some_and(|at| now.ms_since(at) < REPORT_LIFETIME_MS));
         }
         let active_node: u16 = probe.active_peer?;
         let (peer, path) = (self.peers.get(&active_node)?, self.paths.get_mut(&(port.clone(), active_node))?);

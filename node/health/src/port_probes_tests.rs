@@ -179,3 +179,14 @@ fn standby_of_an_older_node_warns_alone() {
     pair.is_silent = true;
     assert_eq!(pair.shown_after(12), [None, Some(true)]);
 }
+
+#[test]
+fn warning_outlasts_a_switchover() {
+    let mut pair = working_pair();
+    pair.is_silent = true;
+    assert_eq!(pair.shown_after(12), WARNING);
+    pair.active = 1;
+    assert_eq!(pair.shown_after(2), WARNING);
+    pair.is_silent = false;
+    assert_eq!(pair.shown_after(2), [None; 2]);
+}

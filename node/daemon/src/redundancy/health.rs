@@ -325,6 +325,8 @@ impl MonitorAndPrefixHistory {
                 _ if before.is_up == is_up => before.settles_at,
                 // A carrier that keeps flapping must not hide its failure.
                 HealthMonitor::Port(_) => before.settles_at.or(after_ms(CARRIER_SETTLING_MS)),
+                // Nor must a lossy port. The standbys still count the neighbour's previous loss, if they shared it.
+                _ if !is_up && before.settles_at.is_some() => None,
                 _ => after_ms(if is_up { NEIGHBOUR_RETURN_SETTLING_MS } else { NEIGHBOUR_LOSS_SETTLING_MS }),
             });
             SettlingMonitor { monitor, is_up, settles_at: settles_at.filter(|at| inputs.now < *at) }

@@ -417,3 +417,16 @@ fn restarting_router_moves_no_group_whichever_node_notices_first() {
     }
     assert_eq!((active[119], active[121], penalties(&[], 0..0)[121]), (0, 2, 0));
 }
+
+#[test]
+fn neighbour_that_fails_again_counts_at_once() {
+    let (mut history, mut without_router) = (MonitorAndPrefixHistory::default(), healthy_network());
+    without_router.neighbour_macs = Default::default();
+    let networks = [healthy_network(), without_router];
+    let penalties = [0, 1, 2, 3].map(|second| {
+        let local =
+            evaluate_in_role(&mut history, &networks[second % 2], &[GroupId(1)], 1_000 * second as u64);
+        local.election_inputs[0].health_penalty
+    });
+    assert_eq!(penalties, [0, 0, 0, 2]);
+}
