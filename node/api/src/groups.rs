@@ -176,6 +176,9 @@ pub struct DrainReply {
     /// Nodes whose heartbeats have not confirmed the change. Omitted when empty, like `problems`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
+    /// The reason why the change is not on the node's disk, so that a restart could undo it. Omitted if it was saved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save_error: Option<String>,
 }
 
 /// A command from one member to another about a redundancy group.

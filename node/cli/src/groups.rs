@@ -275,6 +275,9 @@ async fn run_accept_node_differences(
 async fn set_drained(client: &ControlClient, output: OutputFormat, request: DrainRequest) -> CommandResult {
     let reply: DrainReply = client.query(request::Drain, &request).await?;
     warn_missed_change(&reply.unanswered_nodes, UNTIL_HEARTBEATS_RESUME);
+    if let Some(error) = &reply.save_error {
+        eprintln!("tidegate: the change is in effect, but a restart of the daemon could undo it: {error}");
+    }
     let exit = if reply.still_active_groups.is_empty() && reply.still_announcing.is_none() {
         Exit::Ok
     } else {

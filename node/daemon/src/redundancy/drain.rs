@@ -1,11 +1,10 @@
 //! Tracks the drain state. A drained node hands over its redundancy groups and accepts no new ones.
 
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use tidegate_health::group::GroupYieldReasons;
 use tidegate_util::files::{remove_durably, write_state_file};
-use tidegate_util::lock;
 use tokio::sync::watch;
 
 /// Marker file in the cluster directory, which keeps a node drained across restarts.
@@ -15,8 +14,8 @@ const WITHOUT_PEER_MARKER: &[u8] = b"without peer\n";
 
 /// The node's drain state.
 pub(super) struct DrainState {
-    /// The lock keeps concurrent commands from leaving the file and the state different.
-    drained_marker_path: Mutex<PathBuf>,
+    drained_marker_path: PathBuf,
+    pending_saves: AtomicU32,
     is_drained_without_peer: AtomicBool,
     yield_reasons: watch::Sender<GroupYieldReasons>,
 }
@@ -30,7 +29,8 @@ impl DrainState {
             is_drained_without_peer: std::fs::read(&drained_marker_path)
                 .is_ok_and(|it| it == WITHOUT_PEER_MARKER)
                 .into(),
-            drained_marker_path: Mutex::new(drained_marker_path),
+            drained_marker_path,
+            pending_saves: AtomicU32::new(0),
             yield_reasons: watch::Sender::new(reasons),
         }
     }
@@ -39,30 +39,43 @@ impl DrainState {
         self.yield_reasons.subscribe()
     }
 
-    /// Drains or undrains the node. Fails without changing anything if the marker file cannot be written or
-    /// removed.
-    pub(super) fn set_drained(&self, is_drained: bool, is_without_peer: bool) -> std::io::Result<()> {
-        let marker = lock(&self.drained_marker_path);
-        let is_without_peer: bool = is_drained && (is_without_peer || self.is_drained_without_peer());
-        let content: &[u8] = if is_without_peer { WITHOUT_PEER_MARKER } else { b"" };
-        if is_drained { write_state_file(&marker, content) } else { remove_durably(&marker) }?;
-        self.is_drained_without_peer.store(is_without_peer, Relaxed);
-        self.yield_reasons.send_modify(|reasons| reasons.is_drained = is_drained);
-        Ok(())
+    /// Drains or undrains the node at once. Call [`Self::save`] afterwards.
+    pub(super) fn set_drained(&self, is_drained: bool, is_without_peer: bool) {
+        self.yield_reasons.send_modify(|reasons| {
+            reasons.is_drained = is_drained;
+            self.is_drained_without_peer
+                .store(is_drained && (is_without_peer || self.is_drained_without_peer()), Relaxed);
+        });
+    }
+
+    /// Saves the current state. If another call is waiting for the disk, returns `WouldBlock` at once, and that call saves
+    /// it afterwards. A late write therefore never undoes a later command, and no threads pile up behind a stalled disk.
+    pub(super) fn save(&self) -> std::io::Result<()> {
+        if self.pending_saves.fetch_add(1, AcqRel) > 0 {
+            return Err(std::io::ErrorKind::WouldBlock.into());
+        }
+        loop {
+            let requests: u32 = self.pending_saves.load(Acquire);
+            let is_drained: bool = self.yield_reasons.borrow().is_drained;
+            let content: &[u8] = if self.is_drained_without_peer() { WITHOUT_PEER_MARKER } else { b"" };
+            let path: &Path = &self.drained_marker_path;
+            let result = if is_drained { write_state_file(path, content) } else { remove_durably(path) };
+            if self.pending_saves.fetch_sub(requests, AcqRel) == requests {
+                return result;
+            }
+        }
     }
 
     pub(super) fn is_drained_without_peer(&self) -> bool {
         self.is_drained_without_peer.load(Relaxed)
     }
 
-    /// Turns a drain without a peer into an ordinary one, even if that cannot be saved. Does nothing during another
-    /// write, so that repeated calls do not pile up behind a stalled disk.
+    /// Turns a drain without a peer into an ordinary one, even if that cannot be saved.
     pub(super) fn record_return_of_peer(&self) {
-        let Ok(marker) = self.drained_marker_path.try_lock() else { return };
         if self.is_drained_without_peer.swap(false, Relaxed)
-            && let Err(error) = write_state_file(&marker, b"")
+            && let Err(error) = self.save()
         {
-            tracing::warn!(%error, "cannot save the drain state in {}", marker.display());
+            tracing::warn!(%error, "cannot save the drain state in {}", self.drained_marker_path.display());
         }
     }
 
@@ -88,13 +101,16 @@ mod tests {
         let directory = temp_dir.path().join("not/there/yet");
         let state = DrainState::load(&directory);
         assert!(!state.watch_yield_reasons().borrow().is_drained);
-        state.set_drained(true, false).unwrap();
+        state.set_drained(true, false);
+        state.save().unwrap();
         assert!(
             state.watch_yield_reasons().borrow().is_drained
                 && DrainState::load(&directory).watch_yield_reasons().borrow().is_drained
         );
-        state.set_drained(false, false).unwrap();
-        state.set_drained(false, false).unwrap();
+        state.set_drained(false, false);
+        state.save().unwrap();
+        state.set_drained(false, false);
+        state.save().unwrap();
         assert!(
             !state.watch_yield_reasons().borrow().is_drained
                 && !DrainState::load(&directory).watch_yield_reasons().borrow().is_drained

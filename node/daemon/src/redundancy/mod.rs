@@ -245,9 +245,13 @@ impl RedundancyState {
         self.local_state.borrow().election_inputs.iter().find(|inputs| inputs.group == id).copied()
     }
 
-    /// Drains or undrains this node. Fails without changing anything if the state cannot be saved.
-    pub(crate) fn set_drained(&self, is_drained: bool, is_without_peer: bool) -> std::io::Result<()> {
-        self.drain_state.set_drained(is_drained, is_without_peer)
+    /// Drains or undrains this node. Call [`Self::save_drain_state`] afterwards.
+    pub(crate) fn set_drained(&self, is_drained: bool, is_without_peer: bool) {
+        self.drain_state.set_drained(is_drained, is_without_peer);
+    }
+
+    pub(crate) fn save_drain_state(&self) -> std::io::Result<()> {
+        self.drain_state.save()
     }
 
     /// Returns true if an operator has confirmed a drain while no peer was reachable, and none has returned.

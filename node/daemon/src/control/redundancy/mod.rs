@@ -30,13 +30,13 @@ use tidegate_api::{
 use tidegate_dataplane::group::GroupId;
 use tidegate_health::condition::Condition;
 use tidegate_sync::groups::{ElectionInputs, OperatorRequest, penalty};
-use tidegate_sync_net::blocking::run_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time that a switchover waits for the target node to be ready and in sync.
 const TARGET_IN_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// Polling interval while a switchover or drain waits.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const DRAIN_SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that a node may take to become active for a group.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a switchover waits for the first heartbeats, and for an election that is in progress.
@@ -435,14 +435,9 @@ pub(super) async fn drain(
     let is_without_peer: bool = withdraw_if_alone && is_alone();
     let mut election = node.redundancy.watch_election();
     let was_sharing: bool = election.borrow().is_sharing_standby();
-    let save_result = run_blocking(|| node.redundancy.set_drained(drained, is_without_peer));
-    save_result.map_err(|error| {
-        let directory = node.core.config.cluster.state_directory.display();
-        ApiError::conflict(format!(
-            "cannot save the drain state in {directory} (`cluster.directory`): {error}"
-        ))
-    })?;
+    node.redundancy.set_drained(drained, is_without_peer);
     node.core.journal.record(JournalEvent::DrainChanged { is_drained: drained, cause: by });
+    let save_error: Option<String> = save_drain_state(&node).await;
     if drained && was_sharing {
         drop(timeout(TAKEOVER_TIMEOUT, election.wait_for(|it| !it.is_sharing_standby())).await);
         sleep(crate::redundancy::FORWARDING_TIME_AFTER_HANDOVER).await;
@@ -469,10 +464,24 @@ pub(super) async fn drain(
                 }),
                 problems,
                 unanswered_nodes,
+                save_error,
             });
         }
         sleep(GROUP_POLL_INTERVAL).await;
     }
+}
+
+/// Returns the reason if the state is not on the disk after `DRAIN_SAVE_TIMEOUT`. The write then continues.
+async fn save_drain_state(node: &Node) -> Option<String> {
+    let redundancy = node.redundancy.clone();
+    let saving = tokio::task::spawn_blocking(move || redundancy.save_drain_state());
+    let reason: String = match timeout(DRAIN_SAVE_TIMEOUT, saving).await {
+        Ok(Ok(Ok(()))) => return None,
+        Ok(Ok(Err(error))) if error.kind() != std::io::ErrorKind::WouldBlock => error.to_string(),
+        _ => "the disk has not responded yet".to_owned(),
+    };
+    let directory = node.core.config.cluster.state_directory.display();
+    Some(format!("cannot save the drain state in {directory} (`cluster.directory`): {reason}"))
 }
 
 /// The redundancy groups that a drain has not moved to another node yet, and the reasons.
