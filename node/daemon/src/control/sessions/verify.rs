@@ -261,11 +261,26 @@ fn compare_bucket(
                 }
             }
         }
+        // A failover loses nothing with a connection that has ended.
+        if !session.missing_on.is_empty()
+            && responses.iter().filter_map(|(_, it)| it.sessions.get(*id)).all(has_ended)
+        {
+            return None;
+        }
         let differing = values.into_iter().filter(|(_, v)| v.values().collect::<BTreeSet<_>>().len() > 1);
         session.values_by_field_and_node = differing.map(|(field, values)| (field.clone(), values)).collect();
         (!session.missing_on.is_empty() || !session.values_by_field_and_node.is_empty()).then_some(session)
     };
     ids.iter().filter_map(find_difference).collect()
+}
+
+/// Returns true if a session's fields show a reset, or a FIN from both sides.
+fn has_ended(fields: &BTreeMap<String, String>) -> bool {
+    let sent_by = |flag: &str| {
+        let has_flag = |flags: &String| flags.split('+').any(|it| it == flag);
+        ["first.facts", "reply.facts"].map(|side| fields.get(side).is_some_and(has_flag))
+    };
+    sent_by("rst").contains(&true) || sent_by("fin") == [true; 2]
 }
 
 #[cfg(test)]
@@ -316,6 +331,23 @@ mod tests {
         };
         assert_eq!(found, [differing, missing]);
         assert_eq!(compare_bucket(&[(1, local.clone()), (2, local)], &names), []);
+    }
+
+    #[test]
+    fn missing_session_counts_until_it_has_ended_everywhere() {
+        let bucket = |[first, reply]: [&str; 2]| {
+            bucket_with_sessions(&[("1-1-1", &[("first.facts", first), ("reply.facts", reply)])])
+        };
+        let (open, closed) = (["syn+syn_acked"; 2], ["syn+fin", "syn+fin+fin_acked"]);
+        for (copies, count) in [
+            ([closed; 2], 0),
+            ([closed, ["syn", "rst"]], 0),
+            ([closed, open], 1),
+            ([["syn+fin", "syn"]; 2], 1),
+        ] {
+            let responses = [(1, bucket(copies[0])), (2, bucket(copies[1])), (3, BucketSessions::default())];
+            assert_eq!(compare_bucket(&responses, &BTreeMap::new()).len(), count, "{copies:?}");
+        }
     }
 
     #[test]
