@@ -78,6 +78,8 @@ impl Format {
     pub const FIRST_WITH_ROOM_FOR_COPIES: Format = Format(10);
     /// The format from which restored sessions travel in a resync, and are marked as dormant.
     pub const FIRST_WITH_RESTORE_HANDOVER: Format = Format(11);
+    /// The first format whose members can be asked why they take no part in Raft.
+    pub const FIRST_WITH_RAFT_FAULT_QUERY: Format = Format(12);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {

@@ -68,9 +68,15 @@ counts! {
     /// States compared with another node's at the same index.
     digests_compared: 10_000,
     /// Members that stopped after their disk had returned to an earlier state.
-    reverted_members_stopped: 80,
+    reverted_members_stopped: 20,
     /// Reverted members that got the lost changes back from a new leader.
-    reverted_members_repaired: 10,
+    reverted_members_repaired: 50,
+    /// Reverted members whose leader failed just after it had shown them the loss.
+    leaders_lost_before_repair: 5,
+    /// Sole voters that took part in Raft again after the revert of their peer.
+    stopped_voters_resumed: 5,
+    /// Reverted sole voters that had lost only elections, and kept their later changes.
+    reverted_voters_continued: 5,
     /// Reverted sole voters whose log overtook the peer's before the two met.
-    reverted_logs_overtaking: 15,
+    reverted_logs_overtaking: 10,
 }

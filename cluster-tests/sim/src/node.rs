@@ -6,12 +6,14 @@ use super::disk::SimDisk;
 use super::rng::Rng;
 use std::collections::BTreeMap;
 use tidegate_sync::cluster::{ClusterState, NodeId, RequestId, StoreId};
-use tidegate_sync::raft::{CompactionThresholds, RaftConfig, RaftMember, bootstrap_store};
+use tidegate_sync::raft::{CompactionThresholds, RaftConfig, RaftMember, SavedLoss, bootstrap_store};
 use tidegate_sync_net::store::RaftStore;
 
 pub(super) struct RaftSimNode {
     pub(super) id: NodeId,
     pub(super) disk: SimDisk,
+    /// Stands for the marker files next to the store.
+    pub(super) saved_loss: Option<SavedLoss>,
     /// `None` while the node is down.
     pub(super) raft: Option<RaftMember<RaftStore>>,
     /// The number of times that the node has started.
@@ -53,6 +55,7 @@ impl RaftSimNode {
         let mut node = RaftSimNode {
             id,
             disk,
+            saved_loss: None,
             raft: None,
             incarnation: 0,
             tick_interval_us: rng.range(42_000, 58_000),
@@ -76,6 +79,7 @@ impl RaftSimNode {
         let store = RaftStore::open(self.disk.open());
         let store = store.map_err(|e| format!("node {} does not start after a crash: {e}", self.id))?;
         let mut config = RaftConfig::new(self.id, self.seed.wrapping_add(self.incarnation));
+        config.saved_loss = self.saved_loss;
         config.compaction_thresholds = CompactionThresholds {
             applied_entry_count: self.compact_after_entries,
             applied_entry_bytes: 1 << 20,
@@ -94,6 +98,7 @@ impl RaftSimNode {
         counts.writes_lost += losses.lost;
         counts.writes_torn += losses.torn;
         if let Some(raft) = self.raft.take() {
+            self.saved_loss = raft.loss().saved();
             raft.into_store().drop_without_writing();
         }
         self.crash_before_send = false;

@@ -4,6 +4,7 @@ use super::check::{InvariantChecker, Violation};
 use super::counts::Counts;
 use super::net::{Impairments, SimPaths};
 use super::node::RaftSimNode;
+use super::revert::Reverts;
 use super::rng::{Rng, mix};
 use super::time::Scheduler;
 use crate::requests::{Clients, monotonic_ms, new_proposal};
@@ -14,7 +15,7 @@ use tidegate_sync::cluster::{
     BootstrapParams, ClusterId, ClusterState, Command, NodeId, Outcome, Proposal, StoreId,
 };
 use tidegate_sync::format::Format;
-use tidegate_sync::raft::{DriveOutput, RaftRole, StepError, StoreError};
+use tidegate_sync::raft::{DriveOutput, RaftRole, StepError};
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -104,8 +105,8 @@ pub(super) struct RaftWorld {
     pub(super) latest_fault_id: u64,
     /// No other fault is injected before this time, so that a staged contested election can play out.
     pub(super) faults_paused_until: u64,
-    /// The member whose disk has returned to an earlier state. Raft's invariants do not hold for it.
-    pub(super) reverted: Option<NodeId>,
+    /// Set once a disk has returned to an earlier state. Raft's invariants then no longer hold.
+    pub(super) reverts: Option<Reverts>,
 }
 
 impl RaftWorld {
@@ -141,7 +142,7 @@ impl RaftWorld {
             in_fault_phase: false,
             latest_fault_id: 0,
             faults_paused_until: 0,
-            reverted: None,
+            reverts: None,
         };
         world.add_node(founder);
         Ok(world)
@@ -240,9 +241,13 @@ impl RaftWorld {
         match packet {
             SimPacket::Raft(message) => {
                 node.received_snapshot = is_snapshot(&message);
-                match raft.step(&message, from) {
+                let result: Result<(), StepError> = raft.step(&message, from);
+                if self.reverts.is_some() {
+                    self.record_step_after_revert(from, to, result)?;
+                    return self.drive_raft(to);
+                }
+                match result {
                     Ok(()) | Err(StepError::SenderRemoved(_) | StepError::Busy) => {}
-                    Err(_) if self.reverted == Some(to) => {}
                     Err(
                         e @ (StepError::EntriesLost { .. }
                         | StepError::HistoryDiffers { .. }
@@ -287,10 +292,6 @@ impl RaftWorld {
                 self.crash(id);
                 Ok(())
             }
-            Err(StoreError::Reverted { .. }) => {
-                node.crash(&mut self.rng, &mut self.counts);
-                Ok(())
-            }
             Err(e) => Err(format!("node {id}: {e}")),
             Ok(out) if node.crash_before_send && !out.outgoing_messages.is_empty() => {
                 self.counts.crashes_before_sending += 1;
@@ -304,10 +305,11 @@ impl RaftWorld {
     fn handle_drive_output(&mut self, id: NodeId, out: DriveOutput) -> Result<(), Violation> {
         let mut voted = false;
         for (to, message) in out.outgoing_messages {
+            self.check_vote_after_revert(id, to, &message)?;
             voted |= message.len() < 64 && grants_vote(&message);
             self.send(id, to, SimPacket::Raft(message));
         }
-        if (out.role_changed || out.state_changed) && self.reverted != Some(id) {
+        if (out.role_changed || out.state_changed) && self.reverts.is_none() {
             self.check_node(id)?;
         }
         let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
@@ -374,7 +376,7 @@ fn is_snapshot(message: &[u8]) -> bool {
 }
 
 /// Returns true if the message grants a vote to its recipient.
-fn grants_vote(message: &[u8]) -> bool {
+pub(super) fn grants_vote(message: &[u8]) -> bool {
     Message::decode(message)
         .is_ok_and(|m| m.msg_type == MessageType::MsgRequestVoteResponse as i32 && !m.reject)
 }

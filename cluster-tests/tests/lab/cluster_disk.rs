@@ -162,6 +162,13 @@ fn node_forwards_with_full_disk_and_then_rejoins() {
     let message = fill_until_store_fails(&lab, member, &disk);
     assert!(message.contains("full") || message.contains("space"), "{message}");
     assert!(flow.wait_arrival(WAIT_TIMEOUT).is_some(), "a full disk ends forwarding");
+    let status = lab.member(1).status().unwrap();
+    assert!(
+        status["degraded"].to_string().contains("node3 takes no part in Raft, because the disk"),
+        "{status}"
+    );
+    let impact = lab.member(1).tidegate(&["cluster", "impact", "node2", "-o", "json"]).unwrap().stdout;
+    assert!(impact.contains(r#""can_change": false"#), "{impact}");
     disk.remove_filler();
     let policy = numbered_policy(9_000);
     apply_policy_with_retry(lab.member(2), &policy);
@@ -200,11 +207,17 @@ fn check_stalled_disk(lab: &TestLab, disk: &TestDisk) {
     block_with_warning(&lab.plan().client.ipv4);
     assert!(connect(&lab.client(), server, DENIED_TIMEOUT).is_err());
 
+    for command in ["drain", "undrain"] {
+        let output = node.tidegate(&["node", command]).unwrap();
+        assert!(output.stderr.contains("could undo it"), "{output:?}");
+    }
+
     disk.set_stalled(false).unwrap();
     wait_until("the blocks are saved", || !reports_disk());
     node.json(&["block", "192.0.2.2"]).unwrap();
     disk.cut_power(node);
     wait_until("the node has all blocks", || list_blocks(node).len() == 3);
+    assert!(!has_condition(node, "drained"), "the late write of the drain has undone the undrain");
 }
 
 /// Fails if a block waits for the disk, or if the daemon stops answering meanwhile.

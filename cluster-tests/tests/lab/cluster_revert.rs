@@ -54,6 +54,11 @@ fn check_revert(name: &str, blocks_while_alone: usize) {
     wait_until("status advises a recovery", || {
         voter.status().is_ok_and(|it| it.to_string().contains("run `tidegate cluster recover --force` there"))
     });
+    if blocks_while_alone > 0 {
+        wait_until("status names the changes of both", || {
+            voter.status().unwrap().to_string().contains("each have changes")
+        });
+    }
     wait_in_sync(&lab);
     wait_until("the learner is active", || lab.members().all(|it| active_node(it) == Some(2)));
     wait_until("the learner names the fault", || has_condition(learner, "peer_lost_changes"));
@@ -74,6 +79,7 @@ fn check_revert(name: &str, blocks_while_alone: usize) {
     voter.spawn().unwrap();
     wait_until("the voter is active", || active_node(voter) == Some(1));
     assert!(is_client_blocked() && apply_policy(voter, &numbered_policy(1), &[]).is_err());
+    assert!(voter.status().unwrap().to_string().contains("Keep this daemon running"));
     let streams = lab.open_streams(lab.server_v6(7001), 5, Duration::from_millis(100));
     learner.start(&stop).unwrap();
     wait_in_sync(&lab);
@@ -102,6 +108,31 @@ fn reverted_voter_stops() {
 #[lab_test]
 fn reverted_voter_stops_after_overtaking_its_peer() {
     check_revert("overtake", 3);
+}
+
+/// Fails if the voter stays stopped although its peer has been reverted too.
+#[lab_test]
+fn pair_continues_after_both_nodes_were_reverted() {
+    let lab = start_synced_cluster("both", 2, |_| ());
+    let directory = |node| lab.member(node).plan().cluster_dir.display().to_string();
+    for node in [1, 2] {
+        lab.member(node).terminate().unwrap();
+        run("cp", &["-a", &directory(node), &(directory(node) + ".snapshot")]).unwrap();
+        lab.member(node).start(&StopFlag::default()).unwrap();
+    }
+    wait_converged(&lab);
+    apply_policy(lab.member(1), &numbered_policy(1), &[]).unwrap();
+    for node in [1, 2] {
+        lab.member(node).terminate().unwrap();
+        std::fs::remove_dir_all(directory(node)).unwrap();
+        std::fs::rename(directory(node) + ".snapshot", directory(node)).unwrap();
+        lab.member(node).spawn().unwrap();
+        wait_until("the voter is stopped until its peer is reverted", || {
+            cluster_view(lab.member(1)).is_ok_and(|it| (it["standing"] == "store_failed") == (node == 1))
+        });
+    }
+    wait_converged(&lab);
+    apply_policy(lab.member(2), &numbered_policy(2), &[]).unwrap();
 }
 
 /// Changes the learner's state in a way that the Raft log does not show. Fails if `status` stays ok.

@@ -116,6 +116,9 @@ pub struct MemberStatus {
     /// The reason that the member is not connected.
     #[serde(rename = "problem")]
     pub disconnected_reason: Option<String>,
+    /// The reason why another member takes no part in Raft, although it is connected. Omitted if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub raft_fault: Option<String>,
     /// The member's advertised addresses.
     #[serde(rename = "addresses")]
     pub advertised_addresses: Vec<String>,

@@ -168,6 +168,7 @@ fn print_members(output: OutputFormat, members: &[MemberStatus]) -> Result<(), C
         };
         let state = match (m.is_this_node, m.connected, &m.disconnected_reason) {
             (true, ..) => "this node".to_owned(),
+            (_, true, _) if m.raft_fault.is_some() => "connected, but OUT OF RAFT".to_owned(),
             (_, true, None) => "connected".to_owned(),
             (_, true, Some(reason)) => format!("connected: {reason}"),
             (_, false, reason) => format!("UNREACHABLE: {}", reason.as_deref().unwrap_or("no connection")),

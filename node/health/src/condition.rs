@@ -110,6 +110,8 @@ pub enum Condition {
     WitnessWithoutCluster,
     /// The member was removed or fenced, or its store has failed.
     OutOfRaft(String),
+    /// Another member is connected, but cannot vote or receive changes, for example because its disk is full.
+    MemberOutOfRaft(String),
     /// Another node has [lost committed changes](../operating/cluster.md#a-member-was-reverted).
     PeerLostChanges {
         peer: String,
@@ -505,6 +507,9 @@ impl Condition {
             Self::OutOfRaft(text) => {
                 reported("out_of_raft", Warning, Stale, text, "run `tidegate cluster status`")
             }
+            Self::MemberOutOfRaft(text) => {
+                reported("member_out_of_raft", Warning, Nothing, text, "run `tidegate status` on that member")
+            }
             Self::PeerLostChanges { peer } => own(
                 "peer_lost_changes",
                 Warning,
@@ -518,7 +523,8 @@ impl Condition {
                 Nothing,
                 &format!(
                     "this member and {peer} disagree on the committed policy, blocks or other cluster state, probably \
-                     because a disk was reverted to a snapshot. Stop the daemon of the member whose state is to go. On \
+                     because a disk was reverted to a snapshot. First run `tidegate policy backup` on each node. \
+                     Then stop the daemon of the member whose state is to go, once another node forwards the traffic. On \
                      a node that stays, run `tidegate cluster remove`, or `tidegate cluster recover --force` if it has \
                      no quorum. Then move the stopped member's cluster directory aside, and join it again"
                 ),

@@ -5,6 +5,9 @@ use crate::lock;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+/// A disk counts as stalled once a write has waited this long.
+const STALL_TIME: Duration = Duration::from_secs(5);
+
 /// The start of each pending write, oldest first.
 static STARTS: Mutex<Vec<Instant>> = Mutex::new(Vec::new());
 
@@ -20,7 +23,6 @@ pub fn track<T>(write: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Returns how long the oldest pending write has been waiting for the disk.
-pub fn longest_wait() -> Duration {
-    lock(&STARTS).first().map(Instant::elapsed).unwrap_or_default()
+pub fn is_disk_stalled() -> bool {
+    lock(&STARTS).first().is_some_and(|start| start.elapsed() >= STALL_TIME)
 }

@@ -3,6 +3,7 @@
 use super::entry;
 use super::entry::ReadId;
 use super::injected_bugs::BugInjectingStore;
+use super::lost_changes::{LossState, SavedLoss};
 use super::mirror::LogMirror;
 use super::open::RaftOpenError;
 use super::store::{RaftLogStore, StoreError};
@@ -49,6 +50,8 @@ pub struct RaftConfig {
     /// Ticks between heartbeats.
     pub heartbeat_ticks: u32,
     pub compaction_thresholds: CompactionThresholds,
+    /// The last [`LossState::saved`] of the previous run.
+    pub saved_loss: Option<SavedLoss>,
 }
 
 impl RaftConfig {
@@ -57,7 +60,14 @@ impl RaftConfig {
     pub fn new(id: NodeId, random_seed: u64) -> Self {
         let compaction_thresholds =
             CompactionThresholds { applied_entry_count: 4_096, applied_entry_bytes: 16 << 20 };
-        RaftConfig { id, random_seed, election_ticks: 10, heartbeat_ticks: 2, compaction_thresholds }
+        RaftConfig {
+            id,
+            random_seed,
+            election_ticks: 10,
+            heartbeat_ticks: 2,
+            compaction_thresholds,
+            saved_loss: None,
+        }
     }
 }
 
@@ -134,6 +144,7 @@ pub struct RaftMember<S: RaftLogStore> {
     pub(super) store: BugInjectingStore<S>,
     pub(super) config: RaftConfig,
     pub(super) store_error: Option<StoreError>,
+    pub(super) loss: LossState,
     pub(super) last_compaction: LastCompaction,
     /// Proposal outcomes and read indices that `drive` has yet to return.
     pub(super) proposal_outcomes: Vec<(RequestId, Outcome)>,
@@ -164,32 +175,12 @@ impl<S: RaftLogStore> RaftMember<S> {
     /// Fails if the configuration is invalid, or if the store is unreadable or contains data that would make
     /// raft-rs panic.
     pub fn open(config: RaftConfig, store: S) -> Result<Self, RaftOpenError> {
-        let mirror = LogMirror::load(&store, config.id)?;
-        let last_compaction = LastCompaction {
-            snapshot_log_index: mirror.preceding_entry_index(),
-            snapshot_bytes: mirror.snapshot_bytes,
-            bytes_applied_since_snapshot: 0,
-        };
-        let raft_config = raft::Config {
-            id: config.id.0,
-            election_tick: config.election_ticks as usize,
-            heartbeat_tick: config.heartbeat_ticks as usize,
-            applied: mirror.preceding_entry_index(),
-            max_size_per_msg: MESSAGE_BYTES_MAX,
-            max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
-            check_quorum: true,
-            pre_vote: true,
-            max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
-            ..raft::Config::default()
-        };
-        raft_config.validate().map_err(|e| RaftOpenError::Config(e.to_string()))?;
-        let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let raw_node = RawNode::new(&raft_config, mirror, &logger)
-            .map_err(|e| RaftOpenError::Inconsistent(e.to_string()))?;
+        let (raw_node, last_compaction) = load_raw_node(&config, &store)?;
         let last_role_leader_and_term = (raw_node.raft.state, raw_node.raft.leader_id, raw_node.raft.term);
         Ok(RaftMember {
             raw_node,
             store: BugInjectingStore::new(store),
+            loss: LossState::restore(config.saved_loss),
             config,
             store_error: None,
             last_compaction,
@@ -204,6 +195,16 @@ impl<S: RaftLogStore> RaftMember<S> {
             commit_confirm: CommitConfirmState::default(),
             oldest_unsynced_write_tick: None,
         })
+    }
+
+    /// Starts Raft again from a store that has been rewritten.
+    pub(super) fn reload_from_store(&mut self) -> Result<(), StoreError> {
+        (self.raw_node, self.last_compaction) =
+            load_raw_node(&self.config, &self.store.inner).map_err(|error| match error {
+                RaftOpenError::Store(error) => error,
+                error => StoreError::Corrupt(error.to_string()),
+            })?;
+        Ok(())
     }
 
     pub fn id(&self) -> NodeId {
@@ -231,6 +232,9 @@ impl<S: RaftLogStore> RaftMember<S> {
         // raft-rs assumes that a node has persisted its log before it becomes a candidate.
         if self.store_error.is_some() || (raft.state != StateRole::Leader && self.has_unpersisted_log()) {
             return;
+        }
+        if self.loss.saved().is_some() {
+            return self.tick_with_lost_changes();
         }
         let timeout = self.election_timeout_ticks();
         self.raw_node.raft.set_randomized_election_timeout(timeout);
@@ -415,6 +419,35 @@ impl<S: RaftLogStore> RaftMember<S> {
             self.raw_node.report_snapshot(peer.0, SnapshotStatus::Failure);
         }
     }
+}
+
+fn load_raw_node<S: RaftLogStore>(
+    config: &RaftConfig,
+    store: &S,
+) -> Result<(RawNode<LogMirror>, LastCompaction), RaftOpenError> {
+    let mirror = LogMirror::load(store, config.id)?;
+    let last_compaction = LastCompaction {
+        snapshot_log_index: mirror.preceding_entry_index(),
+        snapshot_bytes: mirror.snapshot_bytes,
+        bytes_applied_since_snapshot: 0,
+    };
+    let raft_config = raft::Config {
+        id: config.id.0,
+        election_tick: config.election_ticks as usize,
+        heartbeat_tick: config.heartbeat_ticks as usize,
+        applied: mirror.preceding_entry_index(),
+        max_size_per_msg: MESSAGE_BYTES_MAX,
+        max_inflight_msgs: INFLIGHT_MESSAGES_MAX,
+        check_quorum: true,
+        pre_vote: true,
+        max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
+        ..raft::Config::default()
+    };
+    raft_config.validate().map_err(|e| RaftOpenError::Config(e.to_string()))?;
+    let logger = slog::Logger::root(slog::Discard, slog::o!());
+    let raw_node = RawNode::new(&raft_config, mirror, &logger)
+        .map_err(|e| RaftOpenError::Inconsistent(e.to_string()))?;
+    Ok((raw_node, last_compaction))
 }
 
 /// This member's commit-confirm countdown for an unconfirmed policy revision, and the retry state of the

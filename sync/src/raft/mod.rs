@@ -23,6 +23,7 @@ mod validate;
 
 pub use entry::ReadId;
 pub use entry::{EntryError, apply_log_tail_as_committed};
+pub use lost_changes::{LossState, LostEntry, PeerHistory, SavedLoss};
 pub use member::{
     CompactionThresholds, DriveOutput, INFLIGHT_MESSAGES_MAX, RaftConfig, RaftMember, RaftProposeError,
 };

@@ -1,6 +1,5 @@
 //! The interface to a member's durable Raft storage.
 
-use crate::cluster::NodeId;
 use raft::Storage;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 
@@ -65,9 +64,4 @@ pub enum StoreError {
     /// The stored data is corrupt.
     #[error("the cluster database (Raft store) is damaged: {0}")]
     Corrupt(String),
-    /// The store is consistent, but a peer has shown that it has lost committed changes.
-    #[error(
-        "it has lost committed changes, probably because its disk was reverted to a snapshot or an older copy"
-    )]
-    Reverted { shown_by: NodeId },
 }

@@ -13,9 +13,9 @@ use raft::{INVALID_ID, StateRole};
 /// Upper bound for indices and terms. It is far above any real value, and the sum of two such values cannot
 /// overflow.
 const INDEX_AND_TERM_MAX: u64 = 1 << 62;
-/// Maximum amount by which a peer's term may exceed the local term. Terms count elections, so no real peer
-/// gets this far ahead.
-const PEER_TERM_LEAD_MAX: u64 = 1 << 32;
+/// Maximum amount by which elections alone may raise a peer's term or index above the local one. No real peer gets
+/// this far ahead.
+pub(super) const PEER_LEAD_MAX: u64 = 1 << 32;
 
 /// The reason that an incoming Raft message was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum StepError {
     /// The message's fields contradict each other or the local state.
     #[error("invalid message: {0}")]
     InvalidMessage(&'static str),
-    /// A firewall node has shown that this member has lost committed entries. The member stops.
+    /// A firewall node has shown that this member has lost committed entries. See [`RaftMember::loss`].
     #[error("this node has lost committed Raft log entries at or before entry {index}")]
     EntriesLost { index: u64 },
     /// Like `EntriesLost`, but the sender is not known to be a firewall node, and is not trusted to stop a member.
@@ -84,12 +84,11 @@ impl<S: RaftLogStore> RaftMember<S> {
         if let Some(error) = &self.store_error {
             return Err(StepError::Stopped(error.clone()));
         }
-        let message = decode_and_validate(self, message, from).inspect_err(|error| {
-            if matches!(error, StepError::EntriesLost { .. }) {
-                // The member may also have forgotten its votes, so it must not vote or acknowledge again.
-                self.store_error = Some(StoreError::Reverted { shown_by: from });
-            }
-        })?;
+        let (bytes, (message, kind)) = (message, decode(self, message, from)?);
+        if !self.check_history(&message, bytes)? {
+            return Ok(());
+        }
+        check_contents(self, &message, kind)?;
         self.last_seen_tick_by_peer.insert(from, self.current_tick);
         // The remaining raft-rs errors, such as a response from a removed peer, are harmless.
         let _ = self.raw_node.step(message);
@@ -97,12 +96,12 @@ impl<S: RaftLogStore> RaftMember<S> {
     }
 }
 
-/// Decodes a message and verifies that it is safe to pass to raft-rs.
-fn decode_and_validate<S: RaftLogStore>(
+/// Decodes a message, and checks its sender, its recipient and the range of its numbers.
+fn decode<S: RaftLogStore>(
     member: &RaftMember<S>,
     bytes: &[u8],
     from: NodeId,
-) -> Result<Message, StepError> {
+) -> Result<(Message, MessageType), StepError> {
     let message = Message::decode(bytes).map_err(|_| StepError::Decode)?;
     if message.from != from.0 || message.from == INVALID_ID || message.from == member.id().0 {
         return Err(StepError::SenderMismatch { from, named: message.from });
@@ -115,21 +114,20 @@ fn decode_and_validate<S: RaftLogStore>(
     }
     let kind = MessageType::from_i32(message.msg_type).ok_or(StepError::UnexpectedType(message.msg_type))?;
     check_indices_and_terms(member, &message, kind)?;
-    if let Some(index) = member.lost_index_shown_by(&message, bytes) {
-        let is_trusted = member.applied_cluster_state().is_none_or(|s| s.firewall_nodes().contains(&from));
-        return Err(if is_trusted {
-            StepError::EntriesLost { index }
-        } else {
-            StepError::HistoryDiffers { index }
-        });
-    }
+    Ok((message, kind))
+}
+
+/// Verifies that a message is safe to pass to raft-rs.
+fn check_contents<S: RaftLogStore>(
+    member: &RaftMember<S>,
+    message: &Message,
+    kind: MessageType,
+) -> Result<(), StepError> {
     match kind {
-        MessageType::MsgAppend => check_append(&message)?,
-        MessageType::MsgSnapshot => check_snapshot(member, &message)?,
-        MessageType::MsgAppendResponse => check_append_response(member, &message)?,
-        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {
-            check_read_index(member, &message, kind)?
-        }
+        MessageType::MsgAppend => check_append(message)?,
+        MessageType::MsgSnapshot => check_snapshot(member, message)?,
+        MessageType::MsgAppendResponse => check_append_response(member, message)?,
+        MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => check_read_index(member, message, kind)?,
         // This node would campaign immediately, but raft-rs requires a candidate's log to be persisted.
         MessageType::MsgTimeoutNow if member.has_unpersisted_log() => return Err(StepError::Busy),
         MessageType::MsgTimeoutNow
@@ -152,7 +150,7 @@ fn decode_and_validate<S: RaftLogStore>(
     {
         return Err(StepError::InvalidMessage("Raft log entries are not allowed in this message type"));
     }
-    Ok(message)
+    Ok(())
 }
 
 fn check_indices_and_terms<S: RaftLogStore>(
@@ -162,7 +160,7 @@ fn check_indices_and_terms<S: RaftLogStore>(
 ) -> Result<(), StepError> {
     let all = [m.index, m.commit, m.log_term, m.commit_term, m.reject_hint, m.term];
     if all.iter().any(|n| *n > INDEX_AND_TERM_MAX)
-        || m.term > member.raw_node.raft.term.saturating_add(PEER_TERM_LEAD_MAX)
+        || m.term > member.raw_node.raft.term.saturating_add(PEER_LEAD_MAX)
     {
         return Err(StepError::InvalidMessage("a Raft log index or term is out of range"));
     }

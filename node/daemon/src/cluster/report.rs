@@ -93,6 +93,14 @@ pub(super) fn cluster_change_refusal_reason(health: &MemberHealth, state: &Clust
     let unreachable: Vec<_> =
         voters.iter().filter(|id| !is_reachable(id)).map(|id| member_name(state, *id)).collect();
     let (reachable, needed) = (voters.len() - unreachable.len(), voters.len() / 2 + 1);
+    let is_stopped = |id: &&NodeId| is_reachable(id) && health.raft_fault_by_peer.contains_key(id);
+    let stopped: Vec<String> = voters.iter().filter(is_stopped).map(|id| member_name(state, *id)).collect();
+    if reachable >= needed && reachable - stopped.len() < needed {
+        return Some(format!(
+            "no quorum: this node needs the vote of {}, which takes no part in Raft",
+            stopped.join(" or ")
+        ));
+    }
     if reachable >= needed {
         return Some(describe_missing_leader(health, state));
     }
@@ -215,6 +223,7 @@ fn member_status(
         is_this_node: this_node,
         connected,
         disconnected_reason: problem,
+        raft_fault: health.raft_fault_by_peer.get(&id).filter(|_| connected).cloned(),
         advertised_addresses: m.addresses.iter().map(ToString::to_string).collect(),
         connected_address: peer.filter(|_| connected).and_then(|p| p.address).map(|a| a.to_string()),
         rtt_ms: peer.filter(|_| connected).and_then(|p| p.rtt_ms),
@@ -258,7 +267,12 @@ pub(crate) fn conditions(s: &ClusterStatus) -> Vec<Condition> {
             })
             .map(Condition::MemberDisconnected),
     );
-
+    conditions.extend(s.members.iter().filter_map(|member| {
+        let (role, name, reason) = (&member.role, &member.node, member.raft_fault.as_ref()?);
+        Some(Condition::MemberOutOfRaft(format!(
+            "{role} {name} takes no part in Raft, because {reason}. `tidegate status` on that member shows the fix"
+        )))
+    }));
     conditions.extend(describe_policy_mismatches(s).map(Condition::PolicyDiffers));
     if s.certificate_remaining_s < CERTIFICATE_EXPIRY_WARNING_S {
         let has_expired = s.certificate_remaining_s < 0;

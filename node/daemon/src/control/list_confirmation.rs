@@ -113,7 +113,10 @@ pub(super) async fn await_lists_for_member(
     let has_failed_store: bool =
         matches!(*cluster.subscribe_membership_state().borrow(), MembershipState::StoreFailed { .. });
     if has_failed_store && state.borrow().applied_index < log_index {
-        return Err(ApiError::conflict("it cannot save cluster data to disk"));
+        return Err(ApiError::conflict(match cluster.has_lost_changes() {
+            true => "it has lost committed changes",
+            false => "it cannot save cluster data to disk",
+        }));
     }
     let applied = async { state.wait_for(|state| state.applied_index >= log_index).await.is_ok() };
     if !matches!(tokio::time::timeout(CONFIRMATION_TIMEOUT, applied).await, Ok(true)) {

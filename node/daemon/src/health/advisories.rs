@@ -5,7 +5,6 @@ use crate::readiness::silent_ports;
 use crate::redundancy::report as group_report;
 use crate::services::virtual_services::{describe_missing_addresses, describe_unanswered_services};
 use crate::telemetry::log_queue;
-use std::time::Duration;
 use tidegate_api as api;
 use tidegate_config::Config;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
@@ -14,8 +13,6 @@ use tidegate_health::issue::ReadinessIssue;
 use tidegate_rules::RedundancyGroup;
 use tidegate_util::{lock, pending_writes};
 use tidegate_workers::metrics::MetricsSnapshot;
-
-const DISK_STALL_TIME: Duration = Duration::from_secs(5);
 
 /// The parts of `status` from which conditions follow.
 pub(crate) struct StatusDetails<'a> {
@@ -41,7 +38,7 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
         conditions.extend(silent_ports::conditions(node));
     }
     conditions.extend(node.problems.conditions());
-    if pending_writes::longest_wait() >= DISK_STALL_TIME {
+    if pending_writes::is_disk_stalled() {
         let directory = node.core.config.cluster.state_directory.display().to_string();
         conditions.push(Condition::DiskStalled { directory });
     }

@@ -26,6 +26,7 @@ pub(super) async fn exchange_blocks(core: &NodeCore, replication: &NodeReplicati
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if core.is_witness() || !core.membership.has_lost_changes() {
+            served.clear();
             continue;
         }
         for peer in other_forwarding_nodes(core, replication) {

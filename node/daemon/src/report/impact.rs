@@ -5,7 +5,7 @@ use tidegate_api::GroupRole;
 use tidegate_api::MemberRole;
 use tidegate_api::{
     AddressMove, ClusterStatus, GroupDetails, GroupList, GroupNode, GroupSummary, MemberImpact, MemberStatus,
-    ReadinessIssue, RedundancyStatus, new_issues_after_failover,
+    MembershipStatus, ReadinessIssue, RedundancyStatus, new_issues_after_failover,
 };
 use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::issue::{describe_issues, without_consequences};
@@ -56,7 +56,11 @@ fn member_loss_impact(
 ) -> MemberImpact {
     let others = || cluster.members.iter().filter(|it| it.node_id != lost_member.node_id);
     let votes = cluster.members.iter().filter(|it| it.is_voter).count();
-    let votes_left = others().filter(|it| it.is_voter && it.connected).count();
+    let is_working = |it: &&MemberStatus| match it.is_this_node {
+        true => cluster.membership == MembershipStatus::Member,
+        false => it.connected && it.raft_fault.is_none(),
+    };
+    let votes_left = others().filter(|it| it.is_voter).filter(is_working).count();
     let active_groups =
         groups.groups.iter().filter(|group| group.active_node.as_deref() == Some(&*lost_member.node));
     let targets: Vec<(&GroupDetails, Option<&GroupNode>)> =
@@ -217,6 +221,7 @@ mod tests {
             is_this_node: false,
             connected,
             disconnected_reason: None,
+            raft_fault: None,
             advertised_addresses: Vec::new(),
             connected_address: None,
             rtt_ms: None,

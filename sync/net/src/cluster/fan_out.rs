@@ -100,7 +100,7 @@ pub(crate) async fn wait_policy_enforced(
         .collect()
 }
 
-/// Collects a status report from every member, and records which of them hold a different state.
+/// Collects a status report from every member, and records which of them hold a different state or take no part in Raft.
 pub(crate) async fn collect_status_reports(
     shared: &Arc<SharedMemberState>,
     time_limit: Duration,
@@ -117,8 +117,8 @@ pub(crate) async fn collect_status_reports(
                 other => unexpected_response_error(other),
             }
         },
-    )
-    .await;
+    );
+    let (reports, ()) = tokio::join!(reports, collect_raft_faults(shared, time_limit));
     let answers = reports.iter().filter_map(|(id, _, report)| Some((*id, report.as_ref().ok()?)));
     if let Some((_, own)) = answers.clone().find(|(id, _)| *id == shared.id) {
         let mut differing = tidegate_util::lock(&shared.peers_with_different_state);
@@ -134,6 +134,19 @@ pub(crate) async fn collect_status_reports(
         }
     }
     reports
+}
+
+async fn collect_raft_faults(shared: &Arc<SharedMemberState>, time_limit: Duration) {
+    let query = |id: NodeId| async move {
+        shared.peers.newest_supported_format(id).filter(|it| *it >= Format::FIRST_WITH_RAFT_FAULT_QUERY)?;
+        match call_peer(shared, id, RpcRequest::GetRaftFault, time_limit).await {
+            Ok(RpcResponse::RaftFault(fault)) => fault,
+            _ => None,
+        }
+    };
+    let faults = query_members(shared, |_| true, query).await.into_iter();
+    *tidegate_util::lock(&shared.raft_fault_by_peer) =
+        faults.filter_map(|(id, _, fault)| Some((id, fault?))).collect();
 }
 
 pub(crate) async fn compare_states_periodically(shared: Arc<SharedMemberState>) {

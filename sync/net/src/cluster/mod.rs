@@ -11,6 +11,7 @@ mod fan_out;
 mod handle;
 mod inbound;
 mod join;
+mod lost_changes;
 mod outbound;
 mod propose;
 mod raft_thread;
@@ -262,7 +263,7 @@ impl LocalClusterMember {
         differing.iter().filter_map(|id| Some(state.members.get(id)?.name.clone())).collect()
     }
 
-    /// Returns true if Raft has stopped because a peer has shown that this member has lost committed changes.
+    /// Returns true from when a peer has shown that this member has lost committed changes, until it is repaired.
     pub fn has_lost_changes(&self) -> bool {
         let state = self.member_handle.shared.membership_state.borrow();
         matches!(*state, MembershipState::StoreFailed { has_lost_changes: true, .. })

@@ -1,9 +1,11 @@
 //! The Raft thread, which owns the Raft member and its store. Once the member has started, no other thread
 //! blocks on the store's disk I/O.
 
-use super::{MemberOptions, MembershipState};
+use super::{MemberOptions, MembershipState, lost_changes};
 use crate::clock::time_since_system_boot;
+use crate::identity::IdentityDirectory;
 use crate::member::counters::increment;
+use crate::member::exclusion_marker;
 use crate::member::input::RaftInput;
 use crate::member::shared::SharedMemberState;
 use crate::store::RaftStore;
@@ -14,7 +16,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{ClusterState, Command, NodeId, Proposal, RequestId};
 use tidegate_sync::raft::{
-    DriveOutput, RaftConfig, RaftMember, RaftOpenError, RaftRole, RaftStatus, ReadId, StepError, StoreError,
+    DriveOutput, RaftConfig, RaftMember, RaftOpenError, RaftRole, RaftStatus, ReadId, SavedLoss, StepError,
+    StoreError,
 };
 use tidegate_util::{lock, unix_ms};
 use tokio::sync::oneshot;
@@ -32,11 +35,13 @@ const REOPEN_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) fn open_raft_member(
     node: NodeId,
     store: RaftStore,
+    directory: &IdentityDirectory,
     options: &MemberOptions,
 ) -> Result<RaftMember<RaftStore>, RaftOpenError> {
     let config = RaftConfig {
         election_ticks: options.election_ticks,
         heartbeat_ticks: options.heartbeat_ticks,
+        saved_loss: exclusion_marker::load_loss(directory),
         ..RaftConfig::new(node, rand::random())
     };
     let mut member = RaftMember::open(config, store)?;
@@ -72,6 +77,8 @@ pub(crate) struct RaftThread {
     /// by itself, for example to change the voters.
     pending_housekeeping_proposal: Option<(RequestId, Instant)>,
     next_tick: Instant,
+    /// The loss of changes that was last saved, and the message that was last published for it.
+    reported_loss: (Option<SavedLoss>, Option<String>),
 }
 
 impl RaftThread {
@@ -83,7 +90,8 @@ impl RaftThread {
     ) -> std::io::Result<std::thread::JoinHandle<()>> {
         let next_tick = Instant::now() + shared.options.tick_interval;
         let (pending_reads, pending_housekeeping_proposal) = (BTreeMap::new(), None);
-        let thread = RaftThread {
+        let mut thread = RaftThread {
+            reported_loss: (raft_member.loss().saved(), None),
             raft_member,
             shared,
             input_receiver,
@@ -92,6 +100,7 @@ impl RaftThread {
             pending_housekeeping_proposal,
             next_tick,
         };
+        thread.report_loss();
         std::thread::Builder::new().name("tidegate-raft".to_owned()).spawn(move || thread.run())
     }
 
@@ -117,7 +126,8 @@ impl RaftThread {
                 };
                 self.raft_member = reopened;
                 self.publish_cluster_state();
-                self.shared.mark_store_recovered();
+                self.shared.mark_recovered("the disk has space again: this node has reopened its Raft store");
+                self.reported_loss.1 = None;
             }
         }
         // Pending reads and proposals fail when their reply channels are dropped.
@@ -236,6 +246,7 @@ impl RaftThread {
                 unsent.push((to, message));
             }
         };
+        self.report_loss();
         let output = self.raft_member.drive_with_early_send(&mut send)?;
         let DriveOutput {
             outgoing_messages,
@@ -266,6 +277,24 @@ impl RaftThread {
         }
         self.publish_status();
         Ok(())
+    }
+
+    fn report_loss(&mut self) {
+        let (shared, loss) = (&self.shared, self.raft_member.loss());
+        let (saved, message) = (loss.saved(), lost_changes::describe(shared, loss));
+        if saved != self.reported_loss.0 {
+            exclusion_marker::save_loss(
+                &shared.identity_directory,
+                saved,
+                message.as_deref().unwrap_or_default(),
+            );
+        }
+        match &message {
+            _ if message == self.reported_loss.1 => {}
+            Some(message) => shared.mark_store_failed(message.clone(), true),
+            None => shared.mark_recovered("this node lacks no committed change any more"),
+        }
+        self.reported_loss = (saved, message);
     }
 
     fn publish_cluster_state(&self) {
@@ -319,7 +348,6 @@ impl RaftThread {
 /// Reports a store failure. No message that depended on the failed write has been sent.
 fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
     let fix: &str = match error {
-        StoreError::Reverted { shown_by } => return report_lost_changes(shared, error, *shown_by),
         StoreError::Full(_) => "free up disk space; the node then recovers by itself",
         _ => crate::store::suggested_fix(error),
     };
@@ -328,18 +356,6 @@ fn report_store_failure(shared: &SharedMemberState, error: &StoreError) {
          changes. To fix this, {fix}"
     );
     shared.mark_store_failed(message, false);
-}
-
-fn report_lost_changes(shared: &SharedMemberState, error: &StoreError, shown_by: NodeId) {
-    let state = shared.cluster_state();
-    let peer = state.members.get(&shown_by).map_or("another node", |it| &it.name);
-    let message =
-        format!("{error}. {peer} has those changes. To recover, {}", crate::store::suggested_fix(error));
-    shared.mark_store_failed(message.clone(), true);
-    // Any other member needs a peer to commit, and a new leader may repair it.
-    if state.voters() == [shared.id].into() {
-        crate::member::exclusion_marker::write_lost_changes_marker(&shared.identity_directory, &message);
-    }
 }
 
 /// Discards all input until the store can be reopened. Returns `None` if the member stops, or if the store has
@@ -367,7 +383,7 @@ fn reopen_when_space_returns(
         };
         match store
             .map_err(RaftOpenError::Store)
-            .and_then(|it| open_raft_member(shared.id, it, &shared.options))
+            .and_then(|it| open_raft_member(shared.id, it, &shared.identity_directory, &shared.options))
         {
             Ok(member) => return Some(member),
             Err(RaftOpenError::Store(StoreError::Full(_))) => last_attempt_at = Instant::now(),

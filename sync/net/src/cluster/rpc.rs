@@ -38,6 +38,8 @@ pub(crate) enum RpcRequest {
     StageCa(CaOffer),
     /// Return the index of the last applied log entry. Since format 8.
     GetAppliedIndex,
+    /// Return the reason why the member takes no part in Raft. Only for members that support format 12.
+    GetRaftFault,
 }
 
 /// A new CA that will replace the cluster's current CA.
@@ -80,6 +82,7 @@ pub(crate) enum RpcResponse {
     /// `Ok` if the CA was stored.
     CaStaged(Result<(), String>),
     AppliedIndex(u64),
+    RaftFault(Option<String>),
 }
 
 /// The reason why a call got no response.
@@ -129,6 +132,7 @@ impl RpcResponse {
                 RpcResponse::CertificateSigned(Err(sanitize_text(text)))
             }
             RpcResponse::CaStaged(Err(text)) => RpcResponse::CaStaged(Err(sanitize_text(text))),
+            RpcResponse::RaftFault(text) => RpcResponse::RaftFault(text.map(sanitize_text)),
             RpcResponse::Report(mut report) => {
                 report.build = sanitize_for_log(&report.build, crate::quic::hello::MAX_BUILD_STRING_CHARS);
                 RpcResponse::Report(report)

@@ -43,6 +43,7 @@ pub(crate) async fn handle_request(
             RpcResponse::PolicyEnforced(wait_revision_enforced(shared, revision, sha256, time_limit).await)
         }
         RpcRequest::GetAppliedIndex => RpcResponse::AppliedIndex(shared.cluster_state().applied_index),
+        RpcRequest::GetRaftFault => RpcResponse::RaftFault(shared.raft_fault()),
         RpcRequest::GetStatusReport => RpcResponse::Report(shared.build_node_report().await),
         RpcRequest::RotateCertificate { requested_by: requester, timeout_ms } => {
             let requester = format!("{} (via node {from})", sanitize_for_log(&requester, 200));
@@ -66,6 +67,7 @@ fn is_allowed_for_witness(request: &RpcRequest) -> bool {
         RpcRequest::Propose(_)
             | RpcRequest::GetStatusReport
             | RpcRequest::GetAppliedIndex
+            | RpcRequest::GetRaftFault
             | RpcRequest::SignCertificate { .. }
     )
 }
@@ -329,6 +331,7 @@ mod tests {
             (RpcRequest::WaitEnforced { revision: 1, policy_sha256: [0; 32], timeout_ms: 0 }, false),
             (RpcRequest::GetStatusReport, true),
             (RpcRequest::GetAppliedIndex, true),
+            (RpcRequest::GetRaftFault, true),
             (RpcRequest::RotateCertificate { requested_by: String::new(), timeout_ms: 0 }, false),
             (RpcRequest::SignCertificate { csr: vec![] }, true),
             (RpcRequest::StageCa(offer), false),
@@ -340,6 +343,7 @@ mod tests {
                 | RpcRequest::WaitEnforced { .. }
                 | RpcRequest::GetStatusReport
                 | RpcRequest::GetAppliedIndex
+                | RpcRequest::GetRaftFault
                 | RpcRequest::RotateCertificate { .. }
                 | RpcRequest::SignCertificate { .. }
                 | RpcRequest::StageCa(_) => {

@@ -76,6 +76,7 @@ fn add_rpc_messages(snapshot: &mut Snapshot) {
         ("propose", RpcRequest::Propose(proposal)),
         ("wait", RpcRequest::WaitEnforced { revision: 1, policy_sha256: [2; 32], timeout_ms: 3 }),
         ("report", RpcRequest::GetStatusReport),
+        ("Raft fault", RpcRequest::GetRaftFault),
         ("rotate", RpcRequest::RotateCertificate { requested_by: "by".into(), timeout_ms: 1 }),
         ("sign", RpcRequest::SignCertificate { csr: vec![1] }),
         (
@@ -101,6 +102,7 @@ fn add_rpc_messages(snapshot: &mut Snapshot) {
         ("lost", RpcResponse::OutcomeUnknown),
         ("enforced", RpcResponse::PolicyEnforced(Err("text".into()))),
         ("report", RpcResponse::Report(report)),
+        ("Raft fault", RpcResponse::RaftFault(Some("text".into()))),
         ("rotated", RpcResponse::CertificateRotated(Ok(1))),
         ("signed", RpcResponse::CertificateSigned(Ok(vec![1]))),
         ("CA stored", RpcResponse::CaStaged(Ok(()))),

@@ -88,7 +88,7 @@ pub(crate) fn bind_sockets(
 /// Starts the member's tasks and Raft thread. Must be called within a tokio runtime.
 pub(crate) fn start_member(params: MemberStartParams) -> Result<LocalClusterMember, MemberOpenError> {
     let MemberStartParams { identity_directory, identity, store, initial_state, sockets, options } = params;
-    let member = open_raft_member(identity.node_id, store, &options)
+    let member = open_raft_member(identity.node_id, store, &identity_directory, &options)
         .map_err(|e| MemberOpenError::Store(e.to_string()))?;
     let state = member.applied_cluster_state().cloned().unwrap_or(initial_state);
     let (raft_input, input) = mpsc::sync_channel(INPUT_QUEUE_CAPACITY);
@@ -160,6 +160,7 @@ fn build_shared_state(
         log_limiter: LogRateLimiter::new(LOG_RATE_LIMIT_INTERVAL),
         state_digest_cache: StateDigestCache::default(),
         peers_with_different_state: Mutex::default(),
+        raft_fault_by_peer: Mutex::default(),
         certificate_renewal_error: Mutex::new(None),
         certificate_renewal_lock: tokio::sync::Mutex::new(()),
         ca_change_lock: tokio::sync::Mutex::default(),

@@ -7,6 +7,7 @@ use crate::identity::IdentityDirectory;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use tidegate_sync::cluster::{ClusterState, NodeId};
+use tidegate_sync::raft::SavedLoss;
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -27,16 +28,46 @@ fn marker_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("out.json")
 }
 
-/// The file holds the message for `status`. It is separate, because older releases take any `out.json` for a removal.
+/// The file holds the message that release 0.9.0 shows. It is separate, because older releases take any `out.json` for a removal.
 fn lost_changes_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("changes-lost")
 }
 
-/// Keeps a reverted sole voter from electing itself again. A write error is only logged.
-pub(crate) fn write_lost_changes_marker(directory: &IdentityDirectory, message: &str) {
-    if let Err(error) = files::write_atomic(&lost_changes_path(directory), message.as_bytes(), 0o600) {
-        tracing::warn!("after a restart, this node will commit changes again until it meets a peer: {error}");
+/// Release 0.9.0 ignores this file. It lets a new leader repair the member too.
+fn lost_entry_path(directory: &IdentityDirectory) -> PathBuf {
+    directory.path().join("lost-entry.json")
+}
+
+/// Keeps a reverted member from taking part in an election after a restart. An error is only logged.
+pub(crate) fn save_loss(directory: &IdentityDirectory, loss: Option<SavedLoss>, message: &str) {
+    let result: Result<(), files::FileError> = match loss {
+        None => remove_loss(directory),
+        Some(SavedLoss::SoleVoterStopped) => {
+            files::write_atomic(&lost_changes_path(directory), message.as_bytes(), 0o600)
+        }
+        Some(SavedLoss::AwaitsRepair(entry)) => files::write_atomic(
+            &lost_entry_path(directory),
+            &serde_json::to_vec(&entry).unwrap_or_default(),
+            0o600,
+        ),
+    };
+    if let Err(error) = result {
+        tracing::warn!(
+            "after a restart, this node will not know whether it has lost changes until it meets a peer: {error}"
+        );
     }
+}
+
+pub(crate) fn load_loss(directory: &IdentityDirectory) -> Option<SavedLoss> {
+    let read = |path: PathBuf| files::read(&path, false).ok().flatten();
+    let lost_entry =
+        || serde_json::from_slice(&read(lost_entry_path(directory))?).ok().map(SavedLoss::AwaitsRepair);
+    read(lost_changes_path(directory)).map(|_| SavedLoss::SoleVoterStopped).or_else(lost_entry)
+}
+
+fn remove_loss(directory: &IdentityDirectory) -> Result<(), files::FileError> {
+    files::remove(&lost_changes_path(directory))?;
+    files::remove(&lost_entry_path(directory))
 }
 
 /// Saves the membership state if it is `Removed` or `Fenced`. A write error is only logged.
@@ -85,12 +116,6 @@ pub(crate) fn load_membership_state(
         // The file is unreadable, but it exists only if this node was removed or fenced.
         Err(_) => return MembershipState::Removed { reported_by: None },
     }
-    if let Ok(Some(message)) = files::read(&lost_changes_path(directory), false) {
-        return MembershipState::StoreFailed {
-            message: String::from_utf8_lossy(&message).into_owned(),
-            has_lost_changes: true,
-        };
-    }
     match state.removed_members.contains_key(&id) {
         true => MembershipState::Removed { reported_by: None },
         false => MembershipState::Member,
@@ -99,6 +124,6 @@ pub(crate) fn load_membership_state(
 
 /// Removes the markers, after a recovery has made this node a member again.
 pub(crate) fn remove(directory: &IdentityDirectory) -> Result<(), files::FileError> {
-    files::remove(&lost_changes_path(directory))?;
+    remove_loss(directory)?;
     files::remove(&marker_path(directory))
 }

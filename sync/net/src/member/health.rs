@@ -1,6 +1,7 @@
 //! Status types that describe a member and its peers.
 
 use super::error::MembershipState;
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub struct MemberHealth {
     pub applied_index: u64,
     /// All other members.
     pub peers: Vec<PeerHealth>,
+    /// The reason why a peer takes no part in Raft, as of the last collection of status reports.
+    pub raft_fault_by_peer: BTreeMap<NodeId, String>,
     /// Expiry of this node's certificate, as Unix time in seconds.
     pub certificate_not_after_unix_s: u64,
     /// The error from the last certificate renewal, if it failed.

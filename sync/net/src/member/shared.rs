@@ -80,6 +80,8 @@ pub(crate) struct SharedMemberState {
     pub(crate) state_digest_cache: StateDigestCache,
     /// The peers whose cluster state has contradicted this member's, and has not matched it since.
     pub(crate) peers_with_different_state: Mutex<BTreeSet<NodeId>>,
+    /// The last answers of the peers that take no part in Raft.
+    pub(crate) raft_fault_by_peer: Mutex<BTreeMap<NodeId, String>>,
     pub(crate) certificate_renewal_error: Mutex<Option<String>>,
     /// Serialises certificate renewals.
     pub(crate) certificate_renewal_lock: tokio::sync::Mutex<()>,
@@ -294,6 +296,7 @@ impl SharedMemberState {
             commit_index: status.commit_index,
             applied_index: status.applied_index,
             peers: self.peers.health(self.id, &state),
+            raft_fault_by_peer: tidegate_util::lock(&self.raft_fault_by_peer).clone(),
             certificate_not_after_unix_s: self.tls.load().not_after_unix_s,
             renewal_error: self.certificate_renewal_error.lock().unwrap_or_else(|e| e.into_inner()).clone(),
             counters: self.counters.snapshot(),
@@ -306,8 +309,8 @@ impl SharedMemberState {
         self.set_state_unless_excluded(MembershipState::StoreFailed { message, has_lost_changes });
     }
 
-    pub(crate) fn mark_store_recovered(&self) {
-        tracing::info!("the disk has space again: this node has reopened its Raft store and rejoins Raft");
+    pub(crate) fn mark_recovered(&self, reason: &str) {
+        tracing::info!("{reason}, and takes part in Raft again");
         self.set_state_unless_excluded(MembershipState::Member);
     }
 
@@ -330,6 +333,15 @@ impl SharedMemberState {
                 status.role = RaftRole::Follower;
             }
         });
+    }
+
+    /// Returns the reason why this member takes no part in Raft, without the advice.
+    pub(crate) fn raft_fault(&self) -> Option<String> {
+        match self.membership_state() {
+            MembershipState::StoreFailed { message, .. } => message.split(". ").next().map(str::to_owned),
+            _ => tidegate_util::pending_writes::is_disk_stalled()
+                .then(|| "its disk does not respond".to_owned()),
+        }
     }
 
     /// Builds this node's status report.

@@ -40,11 +40,6 @@ pub fn suggested_fix(error: &StoreError) -> &'static str {
     match error {
         StoreError::Full(_) => "free up disk space, then restart the daemon",
         StoreError::Io(_) => "check the disk, then restart the daemon",
-        StoreError::Reverted { .. } => {
-            "stop this daemon. If the other node has a quorum, remove this member with `tidegate cluster remove`. \
-             Otherwise run `tidegate cluster recover --force` there. Then move this member's cluster directory \
-             aside, and join again with a new token"
-        }
         StoreError::Corrupt(_) => {
             "remove this node (run `tidegate cluster remove` on another node), move its cluster directory \
              (`cluster.directory` in node.toml) aside, and join again with a new token"

@@ -30,8 +30,8 @@ fn replace_follower(nodes: &mut [TestNode], leader: usize, follower: usize, temp
 }
 
 #[test]
-fn outdated_store_copy_stops_member() {
-    // Fails if the member follows and votes again although it has lost entries that it acknowledged.
+fn outdated_store_copy_is_repaired() {
+    // Fails if the leader keeps assuming that the member has the entries that it once acknowledged.
     let temp_dir = tempfile::tempdir().unwrap();
     let (mut nodes, leader, follower) = start_with_leader_and_follower(temp_dir.path());
     nodes[follower].stop();
@@ -50,21 +50,10 @@ fn outdated_store_copy_stops_member() {
     nodes[follower].stop();
     std::fs::write(store_path(&nodes[follower]), old_contents).unwrap();
     nodes[follower].open();
-    let mut failure_message = String::new();
-    wait_until("the member stops", || {
-        match nodes[follower].cluster().subscribe_membership_state().borrow().clone() {
-            MembershipState::StoreFailed { message, has_lost_changes: true } => {
-                failure_message = message;
-                true
-            }
-            _ => false,
-        }
+    wait_until("the member is repaired", || {
+        nodes[follower].active_revision() == last
+            && *nodes[follower].cluster().subscribe_membership_state().borrow() == MembershipState::Member
     });
-    assert!(
-        failure_message.contains("older copy") && failure_message.contains("cluster remove"),
-        "{failure_message}"
-    );
-    replace_follower(&mut nodes, leader, follower, temp_dir.path());
 }
 
 #[test]
