@@ -214,8 +214,9 @@ pub(super) async fn run_verify(client: &ControlClient, output: OutputFormat) -> 
     }
     if !verification.all_nodes_agree {
         text.push_str(&format!(
-            "at least {} sessions differ between the nodes listed above\n  help: run `tidegate sync resync` \
-             to replicate all sessions again\n",
+            "at least {} sessions differ between the nodes listed above\n  help: a node lacks sessions until \
+             `tidegate sync status` shows it in sync. Otherwise, run `tidegate sync resync` to replicate all sessions \
+             again\n",
             verification.differing.len().max(verification.differing_buckets as usize)
         ));
     }

@@ -523,7 +523,7 @@ impl Condition {
                 Nothing,
                 &format!(
                     "this member and {peer} disagree on the committed policy, blocks or other cluster state, probably \
-                     because a disk was reverted to a snapshot. First run `tidegate policy backup` on each node. \
+                     because a disk was reverted to a snapshot. First run `tidegate policy backup FILE` on each node. \
                      Then stop the daemon of the member whose state is to go, once another node forwards the traffic. On \
                      a node that stays, run `tidegate cluster remove`, or `tidegate cluster recover --force` if it has \
                      no quorum. Then move the stopped member's cluster directory aside, and join it again"

@@ -31,6 +31,9 @@ struct AppliedPosition {
     /// True if the sender has not applied the last proposal of the recipient's heartbeats. Release 0.9.0 omits this.
     #[prost(bool, tag = "103")]
     lacks_recipients_request: bool,
+    /// The entries after `index` may be committed too. Release 0.9.0 omits this.
+    #[prost(uint64, tag = "104")]
+    last_log_index: u64,
 }
 
 impl AppliedPosition {
@@ -52,7 +55,7 @@ pub struct LostEntry {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SavedLoss {
     AwaitsRepair(LostEntry),
-    SoleVoterStopped,
+    Stopped,
 }
 
 /// How a peer's changes compare with those of a stopped member.
@@ -69,33 +72,24 @@ pub enum PeerHistory {
 /// What a member knows about changes that it has lost.
 #[derive(Default, Debug)]
 pub struct LossState {
-    awaited_entry: Option<LostEntry>,
-    /// Set while the member takes no part in Raft, with what it has heard from each firewall node since.
-    stopped: Option<BTreeMap<NodeId, PeerHistory>>,
+    saved: Option<SavedLoss>,
+    /// What the member has heard from each firewall node since it found the loss.
+    peers: BTreeMap<NodeId, PeerHistory>,
     last_request_by_peer: BTreeMap<NodeId, RequestId>,
 }
 
 impl LossState {
     pub(super) fn restore(saved: Option<SavedLoss>) -> LossState {
-        match saved {
-            None => LossState::default(),
-            Some(SavedLoss::AwaitsRepair(entry)) => {
-                LossState { awaited_entry: Some(entry), ..LossState::default() }
-            }
-            Some(SavedLoss::SoleVoterStopped) => {
-                LossState { stopped: Some(BTreeMap::new()), ..LossState::default() }
-            }
-        }
+        LossState { saved, ..LossState::default() }
     }
 
     pub fn saved(&self) -> Option<SavedLoss> {
-        let stop: Option<SavedLoss> = self.stopped.as_ref().map(|_| SavedLoss::SoleVoterStopped);
-        self.awaited_entry.map(SavedLoss::AwaitsRepair).or(stop)
+        self.saved
     }
 
     /// Returns `None` unless the member takes no part in Raft, because no leader can repair it.
     pub fn peers_if_stopped(&self) -> Option<&BTreeMap<NodeId, PeerHistory>> {
-        self.stopped.as_ref()
+        (self.saved == Some(SavedLoss::Stopped)).then_some(&self.peers)
     }
 }
 
@@ -114,12 +108,13 @@ impl<S: RaftLogStore> RaftMember<S> {
         let is_replication = is_response_to_leader(message)
             || matches!(message.msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
         // The leader of an earlier term need not have what this member has applied since.
-        let is_current: bool = message.term == raft.term || self.loss.stopped.is_some();
+        let is_current: bool = message.term == raft.term || message.term == QUERY_TERM;
         if let Some(state) = self.applied_cluster_state().filter(|_| is_replication && is_current) {
             let recipients_request: Option<&RequestId> =
                 self.loss.last_request_by_peer.get(&NodeId(message.to));
             let position = AppliedPosition {
                 index: state.applied_index,
+                last_log_index: raft.raft_log.last_index(),
                 term: raft.raft_log.term(state.applied_index).unwrap_or(0),
                 last_request_id: state.last_request_id().map(|id| id.0.to_vec()).unwrap_or_default(),
                 lacks_recipients_request: recipients_request
@@ -137,8 +132,11 @@ impl<S: RaftLogStore> RaftMember<S> {
         if message.msg_type() == MessageType::MsgHeartbeat && self.is_member(from) {
             self.loss.last_request_by_peer.extend(position.last_request_id().map(|id| (from, id)));
         }
-        if self.loss.stopped.is_some() {
+        let is_stopped: bool = self.loss.saved == Some(SavedLoss::Stopped);
+        if self.loss.saved.is_some() {
             self.resume_if_nothing_is_lost(message, &position);
+        }
+        if is_stopped {
             return Ok(false);
         }
         let Some(index) = self.lost_index_shown_by(message, &position) else {
@@ -154,18 +152,15 @@ impl<S: RaftLogStore> RaftMember<S> {
         if self.applied_cluster_state().is_some_and(|state| !state.firewall_nodes().contains(&from)) {
             return Err(StepError::HistoryDiffers { index });
         }
-        let is_sole_voter: bool = self.is_sole_voter();
-        let raft = &mut self.raw_node.raft;
         // Such a member may have committed other entries in place of the lost ones, and Raft cannot replace those.
-        if is_sole_voter || raft.state == StateRole::Leader {
-            self.loss.stopped = Some([(from, PeerHistory::Ahead)].into());
-        }
-        if !is_sole_voter {
-            let (index, shown_in_term) = (index.max(position.index), message.term);
-            self.loss.awaited_entry = Some(LostEntry { index, term: position.term, shown_in_term });
-        }
+        let must_stop: bool = self.is_sole_voter() || self.raw_node.raft.state == StateRole::Leader;
+        let entry =
+            LostEntry { index: index.max(position.index), term: position.term, shown_in_term: message.term };
+        self.loss.saved = Some(if must_stop { SavedLoss::Stopped } else { SavedLoss::AwaitsRepair(entry) });
+        self.loss.peers = [(from, PeerHistory::Ahead)].into();
+        let raft = &mut self.raw_node.raft;
         // A new term ends the leader's, and voids the votes that this member may have forgotten.
-        let term: u64 = if self.loss.stopped.is_some() { raft.term } else { message.term + 1 };
+        let term: u64 = if must_stop { raft.term } else { message.term + 1 };
         raft.become_follower(term, INVALID_ID);
         raft.msgs.clear();
         Err(StepError::EntriesLost { index })
@@ -173,8 +168,7 @@ impl<S: RaftLogStore> RaftMember<S> {
 
     /// Takes the place of Raft's tick while changes are lost, so that this member does not campaign.
     pub(super) fn tick_with_lost_changes(&mut self) {
-        let is_query_due: bool = self.loss.stopped.is_some()
-            && self.current_tick.is_multiple_of(self.config.election_ticks.into());
+        let is_query_due: bool = self.current_tick.is_multiple_of(self.config.election_ticks.into());
         let recipients: Vec<NodeId> = if is_query_due { self.other_firewall_nodes() } else { Vec::new() };
         let raft = &mut self.raw_node.raft;
         raft.election_elapsed += 1;
@@ -182,24 +176,27 @@ impl<S: RaftLogStore> RaftMember<S> {
         let query = |to: NodeId| Message { from, to: to.0, term: QUERY_TERM, msg_type, ..Message::default() };
         raft.msgs.extend(recipients.into_iter().map(query));
         let committed_term: u64 = raft.raft_log.term(raft.raft_log.committed).unwrap_or(0);
-        self.loss.awaited_entry.take_if(|entry| committed_term > entry.shown_in_term);
+        self.loss
+            .saved
+            .take_if(|it| matches!(it, SavedLoss::AwaitsRepair(lost) if committed_term > lost.shown_in_term));
     }
 
     fn may_take_part(&self, message: &Message) -> bool {
-        self.loss.awaited_entry.is_none_or(|lost| match message.msg_type() {
+        let Some(SavedLoss::AwaitsRepair(lost)) = self.loss.saved else { return true };
+        match message.msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
                 message.index >= lost.index && message.log_term >= lost.term
             }
             kind => kind != MessageType::MsgTimeoutNow,
-        })
+        }
     }
 
     fn resume_if_nothing_is_lost(&mut self, message: &Message, position: &AppliedPosition) {
         let nodes: Vec<NodeId> = self.other_firewall_nodes();
         let is_contained: bool = self.has_last_request(position)
-            && message.commit <= position.index
+            && message.commit.max(position.last_log_index) <= position.index
             && (self.is_sole_voter() || !self.lacks(position));
-        let Some(peers) = &mut self.loss.stopped else { return };
+        let peers: &mut BTreeMap<NodeId, PeerHistory> = &mut self.loss.peers;
         if position.index == 0 || !nodes.contains(&NodeId(message.from)) {
             return;
         }

@@ -42,7 +42,7 @@ fn lost_entry_path(directory: &IdentityDirectory) -> PathBuf {
 pub(crate) fn save_loss(directory: &IdentityDirectory, loss: Option<SavedLoss>, message: &str) {
     let result: Result<(), files::FileError> = match loss {
         None => remove_loss(directory),
-        Some(SavedLoss::SoleVoterStopped) => {
+        Some(SavedLoss::Stopped) => {
             files::write_atomic(&lost_changes_path(directory), message.as_bytes(), 0o600)
         }
         Some(SavedLoss::AwaitsRepair(entry)) => files::write_atomic(
@@ -62,7 +62,7 @@ pub(crate) fn load_loss(directory: &IdentityDirectory) -> Option<SavedLoss> {
     let read = |path: PathBuf| files::read(&path, false).ok().flatten();
     let lost_entry =
         || serde_json::from_slice(&read(lost_entry_path(directory))?).ok().map(SavedLoss::AwaitsRepair);
-    read(lost_changes_path(directory)).map(|_| SavedLoss::SoleVoterStopped).or_else(lost_entry)
+    read(lost_changes_path(directory)).map(|_| SavedLoss::Stopped).or_else(lost_entry)
 }
 
 fn remove_loss(directory: &IdentityDirectory) -> Result<(), files::FileError> {

@@ -83,7 +83,7 @@ fn only_a_node_can_stop_a_reverted_leader() {
         let leader = cluster.nodes.get_mut(&N1).unwrap();
         let index = leader.status().last_index;
         let expected = match role {
-            Role::Node => (StepError::EntriesLost { index }, Some(SavedLoss::SoleVoterStopped)),
+            Role::Node => (StepError::EntriesLost { index }, Some(SavedLoss::Stopped)),
             Role::Witness => (StepError::HistoryDiffers { index }, None),
         };
         assert_eq!((leader.step(&response, N2).unwrap_err(), leader.loss().saved()), expected);
