@@ -107,6 +107,7 @@ pub struct CompiledPolicy {
     name_registry_generation: u32,
     source_text: Arc<str>,
     fingerprint: u128,
+    contents_hash: u64,
 }
 
 /// Compiles a validated policy file as `revision`. New names are assigned IDs in `names`. On failure those
@@ -187,6 +188,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         timeout_classes: names.timeout_classes().into(),
         name_registry_generation: names.id_reuse_generation(),
         source_text: file.text.clone(),
+        contents_hash: contents_hash(&file.text),
         fingerprint: hasher.finish128().as_u128(),
     });
     Ok(Policy {
@@ -195,6 +197,15 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         blocked_addresses: None,
         with_retired: None,
     })
+}
+
+fn contents_hash(text: &str) -> u64 {
+    let mut hasher = SipHasher13::new();
+    for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        hasher.write(line.as_bytes());
+        hasher.write_u8(b'\n');
+    }
+    hasher.finish()
 }
 
 impl Policy {
@@ -554,6 +565,11 @@ impl Policy {
 
     pub fn source_text(&self) -> &Arc<str> {
         &self.source_text
+    }
+
+    /// Returns a hash of the policy text without its comment lines, blank lines and indentation.
+    pub fn contents_hash(&self) -> u64 {
+        self.contents_hash
     }
 
     /// Returns a hash of the policy text for `show` output and logs. It is an unkeyed 128-bit SipHash-1-3,

@@ -62,7 +62,9 @@ pub use inspect::missing_routes::MissingRoute;
 pub use inspect::verify::{BucketDigests, CorruptibleField, ReplicaComparisonFields, VERIFY_BUCKETS};
 pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
 pub use io::*;
-pub use limits::{LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret};
+pub use limits::{
+    DisplacementObstacle, LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret,
+};
 pub use path::PathRule;
 pub use replication::*;
 pub use sessions::{
@@ -107,8 +109,10 @@ pub struct EngineConfig {
     pub shard_index: u16,
     /// Number of shards (workers) on the node, at least 1.
     pub shard_count: u16,
-    /// Maximum number of sessions in this shard.
+    /// This shard's part of `table.capacity`.
     pub session_capacity: u32,
+    /// Further slots, which no new flow gets. See [`EngineConfig::extra_replica_slots_for`].
+    pub extra_replica_slots: u32,
     /// Key for the tuple hash. It is chosen at random on each start, and the same for all shards of a node.
     pub hash_key: [u64; 2],
     /// The node's ID, used in session IDs.
@@ -119,6 +123,18 @@ pub struct EngineConfig {
     pub icmp_errors_per_s: u32,
     /// Settings for tracking the fragments of incomplete datagrams in this shard.
     pub fragment_config: FragmentConfig,
+}
+
+impl EngineConfig {
+    /// Each node spreads the sessions over its shards with its own hash key. A shard's part of a peer's full table
+    /// therefore varies by about the square root of its capacity, and six times that is enough.
+    pub fn extra_replica_slots_for(session_capacity: u32) -> u32 {
+        6 * (session_capacity.isqrt() + 1)
+    }
+
+    pub fn slot_count(&self) -> u32 {
+        self.session_capacity.saturating_add(self.extra_replica_slots)
+    }
 }
 
 #[derive(Debug, thiserror::Error)]

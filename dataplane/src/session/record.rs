@@ -63,8 +63,9 @@ pub mod count_flag {
     pub const NAT_PORT: u8 = 1 << 5;
     /// The fair share counts of the NAT ports in this node's own port blocks.
     pub const NAT_PORT_IN_OWN_BLOCKS: u8 = 1 << 6;
-    /// The counts of unfinished handshakes that accompany the `FAIR_SHARE` counts.
-    pub const FAIR_SHARE_HANDSHAKES: u8 = 1 << 7;
+    /// The counts of unfinished handshakes that accompany the `FAIR_SHARE` counts. With `aging.displace_idle`, other
+    /// unanswered flows have such counts too, until these turn out to be streams.
+    pub const FAIR_SHARE_UNANSWERED: u8 = 1 << 7;
 }
 
 /// The ID of a session, assigned by the node that saw the first packet. It never changes, and a cluster

@@ -268,6 +268,7 @@ fn engine_config() -> EngineConfig {
         hash_key: [1, 2],
         node_id: 1,
         incarnation: 1,
+        extra_replica_slots: 0,
         icmp_errors_per_s: 0,
         fragment_config: FragmentConfig { max_datagrams: 16, timeout_ms: 1_000 },
     }

@@ -76,6 +76,7 @@ fn build_pipeline(
         hash_key: [1, 2],
         node_id: 1,
         incarnation: 1,
+        extra_replica_slots: 0,
         icmp_errors_per_s: 100,
         fragment_config: FragmentConfig { max_datagrams: 64, timeout_ms: 1_000 },
     };

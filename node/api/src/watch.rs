@@ -79,6 +79,12 @@ pub struct FlowRecord {
     /// (replaced by another session with the same tuple), ...
     #[serde(rename = "reason", default, skip_serializing_if = "Option::is_none")]
     pub end_reason: Option<String>,
+    /// True if the session has ended early to make room for another (`aging.displace_idle`). Otherwise omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub displaced: Option<bool>,
+    /// The seconds for which a displaced session had been idle.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub idle_s: Option<f64>,
     pub source: String,
     /// Source port, or the identifier of an ICMP query.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -57,10 +57,13 @@ fn format_watch_line(line: &WatchLine) -> String {
             let reason = flow.end_reason.as_deref().unwrap_or("?");
             let (packets, bytes) = (flow.packets + flow.reply_packets, flow.bytes + flow.reply_bytes);
             let lifetime = format_duration(Some(flow.duration_s.unwrap_or_default()));
+            let idle: String = flow.idle_s.map_or(String::new(), |it| {
+                format!(", displaced when idle for {}", format_duration(Some(it)))
+            });
             format_session_event(
                 flow,
                 "ended",
-                format!("{reason} after {lifetime}, {packets} packets, {bytes} bytes"),
+                format!("{reason} after {lifetime}, {packets} packets, {bytes} bytes{idle}"),
             )
         }
     }

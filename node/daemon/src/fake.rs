@@ -108,6 +108,7 @@ pub(crate) fn limit_hit(kind: LimitKind, source: &str) -> LimitHit {
             protocol: proto::TCP,
         },
         ipv6_prefix_len: 128,
+        displacement_obstacle: None,
         count: 201,
         threshold: 200,
         named_limit: None,
@@ -161,6 +162,7 @@ impl FakeWorkers {
                     hash_key,
                     node_id: 1,
                     incarnation,
+                    extra_replica_slots: 0,
                     icmp_errors_per_s: 100,
                     fragment_config: FragmentConfig { max_datagrams: 64, ..FragmentConfig::default() },
                 };

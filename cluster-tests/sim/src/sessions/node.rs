@@ -129,6 +129,7 @@ impl SessionSimNode {
                 hash_key,
                 node_id: local.node,
                 incarnation: local.incarnation,
+                extra_replica_slots: 0,
                 icmp_errors_per_s: 100,
                 fragment_config: FragmentConfig { max_datagrams: 1, timeout_ms: 1_000 },
             };

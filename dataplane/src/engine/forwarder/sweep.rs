@@ -99,6 +99,7 @@ impl Forwarder {
         }
         stale.chunks(BATCH_MAX).for_each(|slots| self.reevaluate_sessions(state, slots));
         state.admission().end_dead_connections(scanned.clone());
+        state.admission().recognize_streams(scanned.clone());
         state.sessions.mark_next_hops_used(scanned, &state.routes, state.routing.egress_generation, now_ms);
         if step.next_slot == 0 {
             state.counters.ageing_sweep_passes += 1;

@@ -174,7 +174,7 @@ impl Inspector<'_> {
     /// Returns the statistics of this shard's session table.
     pub fn table_summary(&self) -> TableSummary {
         TableSummary {
-            capacity: u64::from(self.sessions.capacity()),
+            capacity: u64::from(self.sessions.nominal_capacity()),
             in_use: u64::from(self.sessions.len()),
             owned_by_this_node: u64::from(self.sessions.owned_session_count(self.cluster_view.as_deref())),
             sessions_created: self.counters.sessions_created,

@@ -1,7 +1,8 @@
 //! What admission and displacement remember between flows.
 
-use crate::engine::limits::{CandidateSearches, LimitKind};
+use crate::engine::limits::{CandidateSearches, LimitKind, Shortage, UnusedSessions};
 use crate::time::Now;
+use std::ops::Range;
 
 /// After a displacement, new handshakes are kept out of the XDP fast path for this long.
 const DISPLACEMENT_COOLDOWN_MS: u64 = 1_000;
@@ -14,13 +15,13 @@ pub(in crate::engine) struct AdmissionState {
     pub(in crate::engine) hit_event_throttles: [[HitEventThrottle; 2]; LimitKind::COUNT],
     /// Time at which a handshake was last displaced to free its slot.
     pub(in crate::engine) last_displacement_at: Option<Now>,
-    pub(in crate::engine) candidate_searches: CandidateSearches,
-    /// Has its own budget, which a fruitless search for finished sessions cannot use up.
-    pub(in crate::engine) idle_search: CandidateSearches,
+    pub(in crate::engine) candidate_searches: CandidateSearches<Shortage>,
+    /// Those among all sessions, and those among one source's. Each has a budget that the other searches cannot use up.
+    pub(in crate::engine) unused_searches: [CandidateSearches<UnusedSessions>; 2],
     /// The highest session count at a recent displacement of an idle session, and when it is forgotten.
     pub(in crate::engine) peak_count_until: (u32, Now),
-    /// Until this time, what looks like a flood may be a burst of real clients.
-    pub(in crate::engine) burst_until: Now,
+    /// The latest time in which SYNs have kept finding little or no room.
+    pub(in crate::engine) syn_pressure: Range<Now>,
 }
 
 impl AdmissionState {
@@ -29,9 +30,9 @@ impl AdmissionState {
             hit_event_throttles: Default::default(),
             last_displacement_at: None,
             candidate_searches: CandidateSearches::new(capacity, SAMPLED_SHORTAGES),
-            idle_search: CandidateSearches::new(capacity, 1),
+            unused_searches: [2, SAMPLED_SHORTAGES].map(|keys| CandidateSearches::new(capacity, keys)),
             peak_count_until: (0, Now(0)),
-            burst_until: Now(0),
+            syn_pressure: Now(0)..Now(0),
         }
     }
 

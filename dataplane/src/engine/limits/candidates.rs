@@ -3,6 +3,7 @@
 //! Packets maintain no order of sessions. A shortage instead takes an even sample of the table, sorts it, and
 //! uses its oldest part. A budget bounds the time that this takes from forwarding.
 
+use super::unanswered::SourcePrefix;
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::hot_flag;
 use crate::engine::sessions::Sessions;
@@ -81,9 +82,17 @@ pub(in crate::engine) fn is_idle_candidate(hot: &HotLine, includes_handshakes: b
     hot.in_use() && hot.idle_ms(now.wrapping_ms_u32()) >= idle_ms_min
 }
 
+/// The sessions that `aging.displace_idle` looks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::engine) struct UnusedSessions {
+    /// Selects the unanswered flows that have been silent for this long, and not idle sessions.
+    pub(in crate::engine) silence_ms: Option<u64>,
+    /// `None` for those of all sources.
+    pub(in crate::engine) source: Option<SourcePrefix>,
+}
+
 #[derive(Default)]
 struct Search {
-    shortage: Option<Shortage>,
     /// Whether each remaining candidate has priority, its idle time and its slot. The last one is used first.
     candidates: Vec<(bool, u32, u32)>,
     samples_taken: u32,
@@ -115,29 +124,37 @@ impl Search {
     }
 }
 
-/// The searches of one shard. The default value has none, and finds nothing.
-#[derive(Default)]
-pub(in crate::engine) struct CandidateSearches {
-    searches: Vec<Search>,
+/// The searches of one shard. Each belongs to a key, such as a shortage. The default value has none, and finds nothing.
+pub(in crate::engine) struct CandidateSearches<Key> {
+    searches: Vec<(Option<Key>, Search)>,
     budget: u64,
     budget_updated_at: Now,
 }
 
-impl CandidateSearches {
-    /// `shortages` is the number of shortages whose samples are kept.
-    pub(in crate::engine) fn new(session_capacity: u32, shortages: usize) -> CandidateSearches {
-        let search = |_| Search {
+impl<Key> Default for CandidateSearches<Key> {
+    fn default() -> Self {
+        CandidateSearches { searches: Vec::new(), budget: 0, budget_updated_at: Now(0) }
+    }
+}
+
+impl<Key: Copy + PartialEq> CandidateSearches<Key> {
+    /// `keys` is the number of keys whose samples are kept.
+    pub(in crate::engine) fn new(session_capacity: u32, keys: usize) -> Self {
+        let search = || Search {
             candidates: Vec::with_capacity(session_capacity.min(SAMPLE_SLOTS) as usize),
             ..Search::default()
         };
-        CandidateSearches { searches: (0..shortages).map(search).collect(), ..CandidateSearches::default() }
+        CandidateSearches {
+            searches: (0..keys).map(|_| (None, search())).collect(),
+            ..CandidateSearches::default()
+        }
     }
 
     /// Returns the oldest candidate that `is_displaceable` accepts, unless the budget runs out first.
     /// `priority` is the cheaper test that selects the sample. It returns `Some(true)` for those that go first.
     pub(in crate::engine) fn find(
         &mut self,
-        shortage: Shortage,
+        key: Key,
         sessions: &Sessions,
         now: Now,
         priority: impl Fn(SlotId, &HotLine) -> Option<bool>,
@@ -145,12 +162,13 @@ impl CandidateSearches {
     ) -> Option<SlotId> {
         let elapsed_ms: u64 = now.ms_since(std::mem::replace(&mut self.budget_updated_at, now));
         self.budget = (self.budget + elapsed_ms * BUDGET_PER_MS).min(BUDGET_MAX);
-        let search: &mut Search = match self.searches.iter().position(|it| it.shortage == Some(shortage)) {
-            Some(index) => &mut self.searches[index],
+        let search: &mut Search = match self.searches.iter().position(|it| it.0 == Some(key)) {
+            Some(index) => &mut self.searches[index].1,
             None => {
-                let oldest: &mut Search = self.searches.iter_mut().min_by_key(|it| it.last_used)?;
+                let (old_key, oldest) =
+                    self.searches.iter_mut().min_by_key(|it| (it.0.is_some(), it.1.last_used))?;
                 oldest.candidates.clear();
-                (oldest.shortage, oldest.fruitless_samples, oldest.paused_until) = (Some(shortage), 0, now);
+                (*old_key, oldest.fruitless_samples, oldest.paused_until) = (Some(key), 0, now);
                 oldest
             }
         };

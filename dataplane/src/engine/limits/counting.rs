@@ -4,6 +4,7 @@
 use super::Limits;
 use super::shared::{KeyKind, SharedLimitState, mask_if_ipv6};
 use super::sketch::{CountChange, KeyHash};
+use super::unanswered::unanswered_key;
 use crate::addr::{Addr, proto};
 use crate::engine::sessions::Sessions;
 use crate::names::ZoneId;
@@ -120,8 +121,13 @@ impl Limits {
         let has_limit: bool = cold.counted_limit_plus_1 != 0;
         let flag_if = |condition: bool, flag: u8| if condition { flag } else { 0 };
         let has_share: bool = self.fair_share.is_counting() || cold.counted_in & count_flag::FAIR_SHARE != 0;
+        // A flow that has left the count of unanswered flows does not return to it.
+        let is_unanswered: bool = self.has_displace_idle
+            && hot.connection_state == State::OneWay as u8
+            && cold.counted_in & (count_flag::FAIR_SHARE | count_flag::FAIR_SHARE_UNANSWERED)
+                != count_flag::FAIR_SHARE;
         let wanted: u8 = flag_if(has_share, count_flag::FAIR_SHARE)
-            | flag_if(has_share && is_handshake, count_flag::FAIR_SHARE_HANDSHAKES)
+            | flag_if(has_share && (is_handshake || is_unanswered), count_flag::FAIR_SHARE_UNANSWERED)
             | flag_if(is_open && self.sessions_per_source > 0, count_flag::SOURCE_LIMIT)
             | flag_if(is_open && has_limit, count_flag::NAMED_LIMIT_SESSIONS)
             | flag_if(is_handshake, count_flag::HANDSHAKE)
@@ -142,6 +148,18 @@ impl Limits {
         if sessions.cold_lines(slot).counted_limit_plus_1 != 0 {
             self.set_limit_entry(sessions, slot, 0);
         }
+    }
+
+    /// Call this when a flow other than TCP has been answered, or has turned out to be a stream.
+    #[inline]
+    pub(in crate::engine) fn uncount_as_unanswered(
+        &mut self,
+        sessions: &mut Sessions,
+        slot: SlotId,
+        real_destination: impl Fn(&Sessions) -> Addr,
+    ) {
+        let wanted: u8 = sessions.cold_lines(slot).counted_in & !count_flag::FAIR_SHARE_UNANSWERED;
+        self.set_counts(sessions, slot, wanted, real_destination);
     }
 
     /// Returns true if the session counts towards a named limit or `limits.sessions_per_source`.
@@ -193,6 +211,7 @@ impl Limits {
     fn toggle_counts(&mut self, sessions: &mut Sessions, slot: SlotId, toggled: u8, destination: Addr) {
         let (zone, source): (ZoneId, Addr) =
             (sessions.hot(slot).ingress_zones[0], sessions.original_tuple(slot).src);
+        let is_tcp: bool = sessions.hot(slot).protocol == proto::TCP;
         let cold: &mut ColdLines = sessions.cold_mut_keep_offloaded(slot);
         cold.counted_in ^= toggled;
         let change_of = |flag: u8| {
@@ -205,7 +224,12 @@ impl Limits {
             Some(CountChange::Remove) => self.handshakes.remove(slot),
             None => {}
         }
-        if toggled & (count_flag::FAIR_SHARE | count_flag::FAIR_SHARE_HANDSHAKES) != 0 {
+        match change_of(count_flag::FAIR_SHARE_UNANSWERED).filter(|_| !is_tcp) {
+            Some(CountChange::Add) => self.unanswered_datagram_flows += 1,
+            Some(CountChange::Remove) => self.unanswered_datagram_flows -= 1,
+            None => {}
+        }
+        if toggled & (count_flag::FAIR_SHARE | count_flag::FAIR_SHARE_UNANSWERED) != 0 {
             let keys: [Option<KeyHash>; 3] = [
                 Some(shared.key(KeyKind::Source, zone.0.into(), source)),
                 Some(shared.key(KeyKind::Destination, 0, destination)),
@@ -215,8 +239,8 @@ impl Limits {
                 if let Some(change) = change_of(count_flag::FAIR_SHARE) {
                     shared.share_counts.change(key, change);
                 }
-                if let Some(change) = change_of(count_flag::FAIR_SHARE_HANDSHAKES) {
-                    shared.share_counts.change(key.sibling(), change);
+                if let Some(change) = change_of(count_flag::FAIR_SHARE_UNANSWERED) {
+                    shared.share_counts.change(unanswered_key(key, is_tcp), change);
                 }
             }
         }
@@ -245,6 +269,7 @@ impl Limits {
         self.shared.share_counts.is_empty()
             && self.shared.limit_counts.is_empty()
             && self.handshakes.len() == 0
+            && self.unanswered_datagram_flows == 0
             && self.handshakes.list_heads().next().is_none()
             && self.counted_limits.entries.iter().all(|(_, sessions)| *sessions == 0)
     }

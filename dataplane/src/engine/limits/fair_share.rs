@@ -69,11 +69,8 @@ impl Limits {
         first..end
     }
 
-    /// Returns the number of sessions that the flow's source has on this node, once all have been counted.
-    pub(in crate::engine) fn sessions_of_source(&self, flow: &NewFlow) -> Option<u32> {
-        let key = self.shared.key(KeyKind::Source, flow.from_zone.0.into(), flow.tuple.src);
-        (self.fair_share.is_counting && self.fair_share.next_catch_up_slot.is_none())
-            .then(|| self.shared.share_counts.count(key))
+    pub(in crate::engine) fn has_counted_all_sessions(&self) -> bool {
+        self.fair_share.is_counting && self.fair_share.next_catch_up_slot.is_none()
     }
 
     /// Returns a hit if the flow's source address or IPv6 /64 is over its share.
@@ -136,7 +133,7 @@ impl Limits {
     fn node_free_slots(&self, sessions: &Sessions, may_use_reserve: bool) -> u32 {
         let TablePressure { fullest_peer_free_slots, .. }: TablePressure = sessions.pressure();
         let usable_slots: u32 =
-            if may_use_reserve { sessions.capacity() } else { sessions.unreserved_slots() };
+            if may_use_reserve { sessions.nominal_capacity() } else { sessions.unreserved_slots() };
         let local_free_slots: u32 =
             usable_slots.saturating_sub(sessions.len()).saturating_mul(self.shard_count);
         match fullest_peer_free_slots {

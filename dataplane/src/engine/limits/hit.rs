@@ -65,6 +65,19 @@ impl LimitKind {
     }
 }
 
+/// The reason why a flow has displaced no session although `aging.displace_idle` applies.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DisplacementObstacle {
+    NotInSync,
+    /// Handshakes and unanswered flows have used up their room.
+    Flood,
+    /// The source has too many of them. [`LimitHit::count`] is their number.
+    FloodingSource,
+    /// The source has a tenth of the table, and no idle session of its own.
+    LargeSource,
+    NoIdleSession,
+}
+
 /// A limit that a new flow has reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LimitHit {
@@ -82,6 +95,7 @@ pub struct LimitHit {
     pub named_limit: Option<LimitId>,
     /// True if the flow is only reported, and not refused.
     pub is_log_only: bool,
+    pub displacement_obstacle: Option<DisplacementObstacle>,
 }
 
 impl LimitHit {
@@ -95,6 +109,7 @@ impl LimitHit {
             threshold,
             named_limit: None,
             is_log_only: false,
+            displacement_obstacle: None,
         }
     }
 

@@ -13,6 +13,7 @@
 //! | `configured` | Session counts and rates that the policy limits |
 //! | `syn_flood` | Cookies and verified sources for the SYN challenge |
 //! | `handshakes` | The queue of unfinished TCP handshakes |
+//! | `unanswered` | The room that floods and large sources have under `displace_idle` |
 //! | `candidates` | The search for finished sessions to displace |
 //! | `rate_limit` | The token bucket for what the engine itself sends |
 //! | `hit` | The description of a limit that was reached |
@@ -30,16 +31,20 @@ mod rate_limit;
 mod shared;
 mod sketch;
 mod syn_flood;
+mod unanswered;
 
 pub(in crate::engine) use admission::AdmissionState;
-pub(in crate::engine) use candidates::{CandidateSearches, PortRange, Shortage, is_idle_candidate};
+pub(in crate::engine) use candidates::{
+    CandidateSearches, PortRange, Shortage, UnusedSessions, is_idle_candidate,
+};
 pub(in crate::engine) use fair_share::SESSIONS_PER_FREE_SLOT_FOR_GROUP;
-pub use hit::{LimitHit, LimitKind, NewFlow};
+pub use hit::{DisplacementObstacle, LimitHit, LimitKind, NewFlow};
 pub use rate_limit::RateLimit;
 pub(in crate::engine) use shared::KeyKind;
 pub use shared::SharedLimitState;
 pub(in crate::engine) use sketch::{CountChange, KeyHash};
 pub use syn_flood::SynCookieSecret;
+pub(in crate::engine) use unanswered::{SourceExcess, flood_threshold};
 
 use crate::engine::EngineConfig;
 use crate::table::TableError;
@@ -60,6 +65,7 @@ pub(in crate::engine) struct Limits {
     counted_limits: CountedLimits,
     fair_share: FairShareState,
     handshakes: HandshakeQueue,
+    unanswered_datagram_flows: u32,
 }
 
 impl Limits {
@@ -71,7 +77,8 @@ impl Limits {
             has_displace_idle: false,
             counted_limits: CountedLimits::default(),
             fair_share: FairShareState::default(),
-            handshakes: HandshakeQueue::new(config.session_capacity, config.hash_key[0])?,
+            handshakes: HandshakeQueue::new(config.slot_count(), config.hash_key[0])?,
+            unanswered_datagram_flows: 0,
         })
     }
 

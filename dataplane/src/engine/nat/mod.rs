@@ -99,7 +99,7 @@ fn nat_conflict_tie_breaker(id: SessionId) -> u64 {
 
 impl NatState {
     pub(in crate::engine) fn new(config: &EngineConfig, limit_state: Arc<SharedLimitState>) -> NatState {
-        let reply_index = Arc::new(ReplyIndex::new(config.shard_count, config.session_capacity));
+        let reply_index = Arc::new(ReplyIndex::new(config.shard_count, config.slot_count()));
         NatState {
             shard: config.shard_index,
             incarnation: config.incarnation,

@@ -161,8 +161,14 @@ impl ExpiryTimes {
     #[inline]
     pub(in crate::engine) fn displaceable_after_ms(&self, class: TimeoutClassId) -> Option<u64> {
         let timeout_ms = self.class_timeouts(class).filter(|it| !it.is_spared_when_idle)?.timeout_ms;
-        let lag_ms = self.failure_detection_ms.map_or(0, |it| replica_grace_period_ms(timeout_ms, it));
+        let lag_ms: u32 = self.replica_lag_ms(class);
         Some(self.displace_idle?.ms_of(timeout_ms.into()).max(lag_ms.into()).max(AGGRESSIVE_TIMEOUT_MS_MIN))
+    }
+
+    /// Returns the time by which a replica's last packet can lag behind.
+    pub(in crate::engine) fn replica_lag_ms(&self, class: TimeoutClassId) -> u32 {
+        self.failure_detection_ms
+            .map_or(0, |it| replica_grace_period_ms(self.configured_timeout_ms(class), it))
     }
 
     /// Advances the clock. Timeouts that are growing back increase by the elapsed time.

@@ -6,42 +6,50 @@ use crate::names::TimeoutClassId;
 use crate::table::SlotId;
 use crate::time::Now;
 
-/// The time of the first policy change, or 0 for none, and the two classes. Unlike a struct, a tuple of zeros needs no
-/// memory until it is written.
-pub(super) type Lengthening = (u64, [u16; 2]);
+/// The time of the first policy change or 0 for none, the milliseconds from then to the latest change, and the two
+/// classes. Unlike a struct, a tuple of zeros needs no memory until it is written.
+pub(super) type Lengthening = (u64, u32, [u16; 2]);
 
 impl Sessions {
     /// Call this before lengthening the session's timeout for a policy that was activated at `activated_at`.
     pub(in crate::engine) fn note_lengthening(&mut self, slot: SlotId, activated_at: Now, now: Now) {
         if self.lengthened_timeouts.is_empty() {
-            self.lengthened_timeouts = vec![(0, [0; 2]); self.table.capacity() as usize];
+            self.lengthened_timeouts = vec![(0, 0, [0; 2]); self.table.capacity() as usize];
         }
         let class = self.table.cold_lines(slot).service_timeout_class.0;
-        match self.classes_before_lengthening(slot, now) {
-            Some(_) => self.lengthened_timeouts[slot.0 as usize].1[1] = class,
-            None => self.lengthened_timeouts[slot.0 as usize] = (activated_at.0, [class; 2]),
+        let is_first: bool = self.class_before_lengthenings(slot, Now(0), now).is_none();
+        let (first_at, latest_ms, classes) = &mut self.lengthened_timeouts[slot.0 as usize];
+        if is_first {
+            (*first_at, classes[0]) = (activated_at.0, class);
         }
+        (*latest_ms, classes[1]) =
+            (activated_at.ms_since(Now(*first_at)).try_into().unwrap_or(u32::MAX), class);
     }
 
-    /// Returns the two classes, unless the session has had a packet since.
-    pub(in crate::engine) fn classes_before_lengthening(
+    /// Returns the class that the session had before the policies since `since` lengthened it, unless it has had a packet
+    /// after that.
+    pub(in crate::engine) fn class_before_lengthenings(
         &self,
         slot: SlotId,
+        since: Now,
         now: Now,
-    ) -> Option<[TimeoutClassId; 2]> {
+    ) -> Option<TimeoutClassId> {
+        let classes: [TimeoutClassId; 2] = self.remembered_classes(slot)?;
+        let (first_at, latest_ms, _) = self.lengthened_timeouts[slot.0 as usize];
+        let change: usize =
+            [first_at, first_at + u64::from(latest_ms)].iter().position(|at| *at >= since.0)?;
         let idle_ms = u64::from(self.table.hot(slot).idle_ms(now.wrapping_ms_u32()));
-        self.remembered_classes(slot)
-            .filter(|_| idle_ms >= now.ms_since(Now(self.lengthened_timeouts[slot.0 as usize].0)))
+        (idle_ms >= now.ms_since(Now(first_at))).then_some(classes[change])
     }
 
     pub(in crate::engine) fn remembered_classes(&self, slot: SlotId) -> Option<[TimeoutClassId; 2]> {
-        let (at, classes) = self.lengthened_timeouts.get(slot.0 as usize)?;
+        let (at, _, classes) = self.lengthened_timeouts.get(slot.0 as usize)?;
         (*at != 0).then(|| classes.map(TimeoutClassId))
     }
 
     #[inline]
     pub(super) fn forget_lengthening(&mut self, slot: SlotId) {
-        if let Some((at @ 1.., _)) = self.lengthened_timeouts.get_mut(slot.0 as usize) {
+        if let Some((at @ 1.., ..)) = self.lengthened_timeouts.get_mut(slot.0 as usize) {
             *at = 0;
         }
     }

@@ -68,6 +68,8 @@ pub(in crate::engine) struct Sessions {
     session_counts_by_creator: OriginSessionCounts,
     limits: SessionLimitSettings,
     table_pressure: TablePressure,
+    /// The capacity without the extra slots for replicas.
+    nominal_capacity: u32,
     /// Session count at or above which only `critical` rules may create sessions.
     unreserved_slots: u32,
     /// Maximum number of unfinished TCP handshakes (`limits.half_open_percent`).
@@ -76,8 +78,6 @@ pub(in crate::engine) struct Sessions {
     dormant_bitmap: Vec<u64>,
     /// One entry per slot. Empty until a policy lengthens a timeout.
     lengthened_timeouts: Vec<lengthened::Lengthening>,
-    /// Number of sessions in the state `OneWay`.
-    unanswered_count: u32,
 }
 
 impl Deref for Sessions {
@@ -90,14 +90,14 @@ impl Deref for Sessions {
 }
 
 impl Sessions {
-    pub(in crate::engine) fn new(table: SessionTable) -> Sessions {
+    pub(in crate::engine) fn new(table: SessionTable, nominal_capacity: u32) -> Sessions {
         Sessions {
-            unreserved_slots: table.capacity(),
+            nominal_capacity,
+            unreserved_slots: nominal_capacity,
             handshakes_max: u32::MAX,
             table,
             dormant_bitmap: Vec::new(),
             lengthened_timeouts: Vec::new(),
-            unanswered_count: 0,
             expiry_times: ExpiryTimes::default(),
             fastpath_shard: FastPathShard::default(),
             session_counts_by_creator: OriginSessionCounts::default(),
@@ -143,7 +143,7 @@ impl Sessions {
 
     pub(in crate::engine) fn set_pressure(&mut self, pressure: TablePressure) {
         self.table_pressure = pressure;
-        let capacity = self.table.capacity();
+        let capacity = self.nominal_capacity;
         let percent_of_capacity = |percent: u32| (u64::from(capacity) * u64::from(percent) / 100) as u32;
         self.unreserved_slots =
             capacity - percent_of_capacity(self.limits.effective_reserve_percent(pressure.is_clustered));
@@ -152,6 +152,11 @@ impl Sessions {
             percent => percent_of_capacity(percent).max(1),
         };
         self.expiry_times.set_aggressive(pressure.aggressive_ageing);
+    }
+
+    #[inline]
+    pub(in crate::engine) fn nominal_capacity(&self) -> u32 {
+        self.nominal_capacity
     }
 
     #[inline]
@@ -218,7 +223,6 @@ impl Sessions {
         self.session_counts_by_creator.add(cold.id());
         self.wake(slot);
         self.forget_lengthening(slot);
-        self.unanswered_count += u32::from(state == State::OneWay);
         let (hot, stored_cold) = self.table.hot_and_cold_mut(slot);
         *stored_cold = cold;
         hot.connection_state = state as u8;
@@ -226,18 +230,6 @@ impl Sessions {
             hot.flags |= flag::ORIGINAL_DIRECTION_LOW_TO_HIGH;
         }
         hot
-    }
-
-    /// Sets the state of a session that is not TCP.
-    #[inline]
-    pub(in crate::engine) fn set_flow_state(&mut self, slot: SlotId, state: State) {
-        let previous = std::mem::replace(&mut self.hot_mut(slot).connection_state, state as u8);
-        self.unanswered_count += u32::from(state == State::OneWay);
-        self.unanswered_count -= u32::from(previous == State::OneWay as u8);
-    }
-
-    pub(in crate::engine) fn unanswered_count(&self) -> u32 {
-        self.unanswered_count
     }
 
     /// Marks the next hops of recently active sessions in `slots` as in use, so that their neighbour entries
@@ -264,7 +256,6 @@ impl Sessions {
         self.unoffload(slot);
         let cold = self.table.cold_lines(slot);
         self.session_counts_by_creator.remove(cold.id());
-        self.unanswered_count -= u32::from(self.table.hot(slot).connection_state == State::OneWay as u8);
         self.table.remove(slot);
     }
 

@@ -2,8 +2,13 @@
 
 use crate::table::PolicyActivationStamp;
 use crate::time::Now;
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use tidegate_rules::AddressListSnapshot;
+
+/// The number of earlier policies to which a rollback is recognized.
+const REMEMBERED_POLICIES_MAX: usize = 256;
 
 pub(in crate::engine) struct Activation {
     /// Current contents of the address lists. They persist across policy changes.
@@ -21,6 +26,10 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) is_stale: bool,
     /// Time at which this node joined the cluster.
     pub(in crate::engine) joined_cluster_at: Now,
+    /// If the policy restores earlier contents, the time in which they were last active.
+    pub(in crate::engine) restored_period: Option<Range<Now>>,
+    /// The contents of the recent policies, each with the time of its activation, oldest first.
+    history: VecDeque<(u64, Now)>,
 }
 
 impl Activation {
@@ -34,6 +43,23 @@ impl Activation {
             is_unconfirmed: false,
             is_stale: false,
             joined_cluster_at: Now(0),
+            restored_period: None,
+            history: VecDeque::new(),
         }
+    }
+
+    pub(in crate::engine) fn record_policy(&mut self, contents_hash: u64, now: Now) {
+        self.activated_at = now;
+        match self.history.iter().rposition(|(hash, _)| *hash == contents_hash) {
+            // A confirmation activates the policy again.
+            Some(index) if index + 1 == self.history.len() => return,
+            index => {
+                self.restored_period = index.map(|index| self.history[index].1..self.history[index + 1].1)
+            }
+        }
+        if self.history.len() == REMEMBERED_POLICIES_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back((contents_hash, now));
     }
 }

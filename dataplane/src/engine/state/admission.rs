@@ -49,13 +49,29 @@ impl Admission<'_> {
         Ok(())
     }
 
+    #[inline]
+    fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
+        let Some(entitlement) = self.limit_check().entitlement(flow) else {
+            return self.apply_fair_share(flow, 0);
+        };
+        if self.displace_unused_sessions(flow, &entitlement) {
+            return Ok(());
+        }
+        if entitlement.is_confined_to_own_slots {
+            return Err(entitlement.explain(self.limit_check().table_hit(flow)));
+        }
+        let Err(hit) = self.apply_fair_share(flow, entitlement.handshake_age_ms_min) else { return Ok(()) };
+        // A LAN is over its share in a full table, so another source's handshakes would otherwise lock it out.
+        let has_slot: bool = hit.kind == LimitKind::SourceShare
+            && entitlement.is_blocked_by_others()
+            && self.displace_oldest_handshake(None, entitlement.handshake_age_ms_min);
+        if has_slot { Ok(()) } else { Err(entitlement.explain(hit)) }
+    }
+
     /// Applies fair share, and displaces sessions until the flow has a slot. A flow that displaces a session is
     /// admitted whatever its share, because it leaves the other hosts as many free slots as before.
     #[inline]
-    fn ensure_free_slot(&mut self, flow: &NewFlow) -> Result<(), LimitHit> {
-        if self.sessions.expiry_times().is_displacing_idle() && self.displace_unused_sessions(flow)? {
-            return Ok(());
-        }
+    fn apply_fair_share(&mut self, flow: &NewFlow, handshake_age_ms_min: u64) -> Result<(), LimitHit> {
         let (is_critical, sessions_before): (bool, u32) =
             (flow.decision.may_use_session_reserve, self.sessions.len());
         if let Some(hit) = self
@@ -76,8 +92,8 @@ impl Admission<'_> {
                 check.limits.destination_share_hit(check.sessions, flow).is_some()
             })
         {
-            if self.displace_oldest_handshake(Some(flow.tuple.dst)) {
-                self.displace_oldest_handshake(Some(flow.tuple.dst));
+            if self.displace_oldest_handshake(Some(flow.tuple.dst), handshake_age_ms_min) {
+                self.displace_oldest_handshake(Some(flow.tuple.dst), handshake_age_ms_min);
             } else if !is_critical {
                 return Err(hit);
             }
@@ -85,7 +101,7 @@ impl Admission<'_> {
         let is_at_handshake_limit = self.limit_check().is_at_handshake_limit(flow);
         let needs_slot = self.limit_check().needs_slot(flow);
         if is_at_handshake_limit || needs_slot && !self.displace_finished_session(Shortage::Slots) {
-            self.displace_oldest_handshake(None);
+            self.displace_oldest_handshake(None, handshake_age_ms_min);
         }
         let has_slot: bool = self.sessions.len() < self.limit_check().usable_slots(flow).max(sessions_before);
         if has_slot { Ok(()) } else { Err(self.limit_check().table_hit(flow)) }

@@ -20,15 +20,16 @@ const DEAD_CONNECTIONS_PER_SWEEP_MAX: usize = 1024;
 
 impl Admission<'_> {
     /// Removes the oldest handshake to `destination`, or the oldest of all if that is `None`. Returns false if
-    /// there is none, or if peers could not keep up with another deletion.
+    /// it is younger than `age_ms_min`, if there is none, or if peers could not keep up with another deletion.
     ///
     /// Only the owner may end a session, so another node's handshake is only discarded here. If it completes
     /// after all, its owner replicates it again.
     #[cold]
-    pub(super) fn displace_oldest_handshake(&mut self, destination: Option<Addr>) -> bool {
-        self.displace_handshake(|check| match destination {
-            Some(destination) => check.oldest_handshake_to(destination),
-            None => check.oldest_handshake(),
+    pub(super) fn displace_oldest_handshake(&mut self, destination: Option<Addr>, age_ms_min: u64) -> bool {
+        self.displace_handshake(|check| {
+            let oldest: Option<SlotId> =
+                destination.map_or_else(|| check.oldest_handshake(), |it| check.oldest_handshake_to(it));
+            oldest.filter(|slot| check.sessions.cold_lines(*slot).age_ms(check.clock) >= age_ms_min)
         })
     }
 
@@ -76,7 +77,7 @@ impl Admission<'_> {
                     .oldest_handshake()
                     .is_some_and(|slot| self.ownership().is_local_owner(slot))
             };
-            if !has_excess || !owns_oldest() || !self.displace_oldest_handshake(None) {
+            if !has_excess || !owns_oldest() || !self.displace_oldest_handshake(None, 0) {
                 return;
             }
         }

@@ -125,7 +125,8 @@ impl Ending<'_> {
         claim: Option<DeletionClaim>,
     ) {
         self.leave_fastpath(slot);
-        if claim == Some(DeletionClaim::IdleDisplacement) {
+        let is_displaced: bool = claim == Some(DeletionClaim::IdleDisplacement);
+        if is_displaced {
             self.counters.reaped_early.displace_idle += 1;
         } else if reason == EndReason::Aged {
             let hot = self.sessions.hot(slot);
@@ -149,7 +150,7 @@ impl Ending<'_> {
             claim,
             self.clock,
         );
-        self.reporter().report_session_end(slot, reason);
+        self.reporter().report_session_end(slot, reason, is_displaced);
         self.counters.sessions_ended_by_reason[reason as usize] += 1;
         self.remove_local(slot);
     }

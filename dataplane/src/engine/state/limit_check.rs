@@ -43,8 +43,9 @@ impl<'a> LimitCheck<'a> {
             self.named_limit_hit(flow, true, now).filter(|hit| {
                 !self.may_displace_for_limit(flow, hit, now) || self.oldest_handshake_in_limit(flow).is_none()
             }),
-            table_hit
-                .filter(|_| !self.has_finished_session(Shortage::Slots) && !self.has_idle_session_for(flow)),
+            table_hit.filter(|_| {
+                !self.has_finished_session(Shortage::Slots) && !self.has_unused_session_for(flow)
+            }),
             // A real client answers the challenge, so any other limit matters more.
             tcp_limit.and_then(|limit| self.limits.syn_flood_hit(limit, flow, now)),
         ];
@@ -76,7 +77,7 @@ impl<'a> LimitCheck<'a> {
     #[inline]
     pub(super) fn usable_slots(&self, flow: &NewFlow) -> u32 {
         if flow.decision.may_use_session_reserve {
-            self.sessions.capacity()
+            self.sessions.nominal_capacity()
         } else {
             self.sessions.unreserved_slots()
         }
@@ -84,7 +85,7 @@ impl<'a> LimitCheck<'a> {
 
     #[cold]
     pub(in crate::engine) fn table_hit(&self, flow: &NewFlow) -> LimitHit {
-        let has_reserve_left: bool = self.sessions.len() < self.sessions.capacity();
+        let has_reserve_left: bool = self.sessions.len() < self.sessions.nominal_capacity();
         LimitHit::new(
             if has_reserve_left { LimitKind::TableReserve } else { LimitKind::TableFull },
             flow,
@@ -157,6 +158,6 @@ impl<'a> LimitCheck<'a> {
     /// Returns true if there are more handshakes than reserved slots.
     #[inline]
     pub(super) fn is_flooded_with_handshakes(&self) -> bool {
-        self.limits.handshakes().len() > self.sessions.capacity() - self.sessions.unreserved_slots()
+        self.limits.handshakes().len() > self.sessions.nominal_capacity() - self.sessions.unreserved_slots()
     }
 }

@@ -158,10 +158,10 @@ impl ShardState {
         config: EngineConfig,
         routes: Arc<RouteSnapshot>,
     ) -> Result<ShardState, TableError> {
-        let table = SessionTable::try_new(config.session_capacity, config.hash_key)?;
+        let table = SessionTable::try_new(config.slot_count(), config.hash_key)?;
         let limits: Limits = Limits::new(&config)?;
         Ok(ShardState {
-            sessions: Sessions::new(table),
+            sessions: Sessions::new(table, config.session_capacity),
             nat: NatState::new(&config, limits.shared().clone()),
             limits,
             reconnecting_syns: Default::default(),
@@ -170,7 +170,7 @@ impl ShardState {
             config,
             policy: None,
             admission_state: AdmissionState::new(config.session_capacity),
-            routing: Routing::new(config.session_capacity)?,
+            routing: Routing::new(config.slot_count())?,
             activation: Activation::new(),
             replication: Replication::new(&config),
             alg: AlgState::new(&config),
@@ -199,7 +199,7 @@ impl ShardState {
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
-        self.activation.activated_at = self.clock;
+        self.activation.record_policy(policy.contents_hash(), self.clock);
         if policy.tcp().has_tcp_rst_rules {
             self.reset_queue.allocate(self.config.session_capacity);
         }
@@ -352,7 +352,7 @@ impl ShardState {
         &self.counters
     }
 
-    /// Returns the number of sessions in the table and the table's capacity.
+    /// Returns the number of sessions in the table and the number of its slots, including the extra ones for replicas.
     pub fn session_count_and_capacity(&self) -> (u32, u32) {
         (self.sessions.len(), self.sessions.capacity())
     }

@@ -36,6 +36,8 @@ pub enum SessionEventKind {
 pub struct SessionEvent {
     pub kind: SessionEventKind,
     pub occurred_at: Now,
+    /// True if the session has ended to make room for another (`aging.displace_idle`).
+    pub is_displaced: bool,
     /// True if the session's rule has `log = true`.
     pub is_rule_logging_enabled: bool,
     pub id: SessionId,
@@ -75,7 +77,7 @@ impl Reporter<'_> {
     #[inline]
     pub(in crate::engine) fn report_session_created(&mut self, slot: SlotId) {
         if self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot) {
-            self.emit_session_event(slot, SessionEventKind::Created);
+            self.emit_session_event(slot, SessionEventKind::Created, false);
         }
     }
 
@@ -87,6 +89,7 @@ impl Reporter<'_> {
             self.emit_session_event(
                 slot,
                 SessionEventKind::StateChanged { from: State::from_u8(previous_state) },
+                false,
             );
         }
     }
@@ -94,12 +97,12 @@ impl Reporter<'_> {
     /// Emits the end event if the session is watched or logged, unless it is a drill's dummy session. Call
     /// this before removing the session.
     #[inline]
-    pub(super) fn report_session_end(&mut self, slot: SlotId, reason: EndReason) {
+    pub(super) fn report_session_end(&mut self, slot: SlotId, reason: EndReason, is_displaced: bool) {
         // The mass expiry of dummy sessions would push the events of real ones out of the queue.
         if (self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot))
             && !super::dummy_sessions::is_dummy(self.sessions.hot(slot))
         {
-            self.emit_session_event(slot, SessionEventKind::Ended(reason));
+            self.emit_session_event(slot, SessionEventKind::Ended(reason), is_displaced);
         }
     }
 
@@ -115,7 +118,7 @@ impl Reporter<'_> {
         segments_seen_ms.into_iter().filter(|seen_ms| *seen_ms != 0).map(ms_since).fold(idle_ms, u64::min)
     }
 
-    fn emit_session_event(&mut self, slot: SlotId, kind: SessionEventKind) {
+    fn emit_session_event(&mut self, slot: SlotId, kind: SessionEventKind, is_displaced: bool) {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold_lines(slot), self.clock);
         let [_, reply_ingress] = self.sessions.ingress_ports(slot);
         // Use only the cached egress. An event never triggers a route lookup.
@@ -124,6 +127,7 @@ impl Reporter<'_> {
         let event = SessionEvent {
             kind,
             occurred_at: now,
+            is_displaced,
             is_rule_logging_enabled: self.sessions.is_rule_logging_enabled(slot),
             id: cold.id(),
             tuple: self.sessions.original_tuple(slot),

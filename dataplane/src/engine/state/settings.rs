@@ -101,6 +101,18 @@ impl SessionSettings<'_> {
         self.limits.update_counts(self.sessions, slot, real_destination_of(self.nat, slot));
     }
 
+    /// Sets the state of a session that is not TCP.
+    #[inline]
+    pub(super) fn set_flow_state(&mut self, slot: SlotId, state: State) {
+        self.sessions.hot_mut(slot).connection_state = state as u8;
+        self.uncount_as_unanswered(slot);
+    }
+
+    #[inline]
+    pub(super) fn uncount_as_unanswered(&mut self, slot: SlotId) {
+        self.limits.uncount_as_unanswered(self.sessions, slot, real_destination_of(self.nat, slot));
+    }
+
     #[inline]
     pub(super) fn uncount_session(&mut self, slot: SlotId) {
         self.limits.uncount(self.sessions, slot, real_destination_of(self.nat, slot));
@@ -197,19 +209,24 @@ impl SessionSettings<'_> {
         }
     }
 
-    /// Shortens a lengthened timeout if the policy has returned to an earlier one. Any other shorter timeout may be the
+    /// Shortens a timeout that the revisions undone by a rollback have lengthened. Any other shorter timeout may be the
     /// mistake, and so may an unconfirmed revision.
     fn undo_lengthening(&mut self, slot: SlotId, wanted: TimeoutClassId, now: Now) {
-        let Some(earlier) = self.sessions.classes_before_lengthening(slot, now) else { return };
         let timeout_ms = |class: TimeoutClassId| self.sessions.expiry_times().configured_timeout_ms(class);
-        // A finished query has no connection to lose, and no next packet that would correct its timeout.
-        let may_shorten = earlier.map(timeout_ms).contains(&timeout_ms(wanted))
-            || self.ownership().is_single_exchange(slot);
-        let class = std::cmp::max_by_key(earlier[0], wanted, |it| timeout_ms(*it));
-        if may_shorten
-            && !self.activation.is_unconfirmed
-            && timeout_ms(class) < timeout_ms(self.sessions.cold_lines(slot).service_timeout_class)
-        {
+        let current_ms: u32 = timeout_ms(self.sessions.cold_lines(slot).service_timeout_class);
+        if self.activation.is_unconfirmed || timeout_ms(wanted) >= current_ms {
+            return;
+        }
+        let idle_ms = u64::from(self.sessions.hot(slot).idle_ms(now.wrapping_ms_u32()));
+        let class_before = |since: Now| self.sessions.class_before_lengthenings(slot, since, now);
+        let earlier: Option<TimeoutClassId> = match &self.activation.restored_period {
+            Some(period) if idle_ms < now.ms_since(period.start) => Some(wanted),
+            // A finished query has no connection to lose, and no next packet that would correct its timeout.
+            _ if self.ownership().is_single_exchange(slot) => class_before(Now(0)),
+            period => period.as_ref().and_then(|it| class_before(it.end)),
+        };
+        if let Some(earlier) = earlier.filter(|it| timeout_ms(*it) < current_ms) {
+            let class: TimeoutClassId = std::cmp::max_by_key(earlier, wanted, |it| timeout_ms(*it));
             self.set_service_timeout_class(slot, class);
             self.update_timeout_class(slot);
         }

@@ -43,3 +43,32 @@ fn packet_on_any_node_applies_never_on_all() {
         assert!(c.nodes.iter().all(|lab| timeouts_s(lab) == [None]), "node {node} after {delay_ms} ms");
     }
 }
+
+/// Each policy is a rule name and its timeout, and lasts two seconds. A connection opens during each, and then stays idle.
+#[test]
+fn only_a_rollback_withdraws_a_longer_timeout() {
+    for (policies, expected_s) in [
+        (&[("a", 300), ("a", 900), ("a", 300)][..], &[300, 300, 300][..]),
+        (&[("a", 300), ("a", 900), ("a", 5000), ("a", 300)], &[300; 4]),
+        (&[("a", 300), ("a", 900), ("shadow", 300), ("a", 900)], &[900; 4]),
+        (&[("a", 300), ("a", 900), ("edited", 300)], &[900, 900, 300]),
+        // The first connection has kept a timeout that no undone revision gave it.
+        (&[("a", 900), ("a", 300), ("a", 5000), ("a", 300)], &[900, 300, 300, 300]),
+        (&[("a", 100), ("a", 900), ("a", 300), ("a", 5000), ("a", 300)], &[900, 900, 300, 300, 300]),
+    ] {
+        let mut c = EngineCluster::new(2);
+        for (port, (rule, ttl)) in (4000..).zip(policies) {
+            c.wait_ms(10);
+            c.nodes.iter_mut().for_each(|lab| lab.set_policy(&policy(rule, &ttl.to_string())));
+            c.wait_ms(10);
+            c.node(1).connect(port, 80);
+            c.wait_ms(2_000);
+        }
+        let expected: Vec<_> = expected_s.iter().copied().map(Some).collect();
+        assert!(
+            c.nodes.iter().all(|lab| timeouts_s(lab) == expected),
+            "{policies:?}: {:?}",
+            timeouts_s(&c.nodes[0])
+        );
+    }
+}

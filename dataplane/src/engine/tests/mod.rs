@@ -156,6 +156,7 @@ impl EngineLab {
             hash_key: [1, 2],
             node_id,
             incarnation: 7,
+            extra_replica_slots: 0,
             icmp_errors_per_s: 100,
             fragment_config: FragmentConfig { max_datagrams: 64, timeout_ms: 1_000 },
         };

@@ -334,7 +334,7 @@ fn f7_idle_connection_returns_to_the_timeout_of_its_last_packet() {
         (&[Some(900), Some(9000), Some(30)], 30),
         (&[Some(900), Some(9000), Some(900)], 900),
         (&[Some(9000), Some(5)], 9000),
-        (&[Some(9000), None, Some(30)], 9000),
+        (&[Some(9000), None, Some(30)], 30),
         (&[Some(9000), Some(900)], 9000),
     ] {
         let policy = |seconds| POLICY.replace("\"permit\"", &format!("\"permit\"\nsession_ttl = {seconds}"));

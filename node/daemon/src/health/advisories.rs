@@ -131,11 +131,11 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
     conditions.extend(failed_members.map(|it| Condition::BondMemberDown { interface: it.link.name.clone() }));
 }
 
-/// Returns true while new flows may displace idle sessions, and none is refused. The table then stays full.
+/// Returns true while new flows may displace idle sessions, and none is refused for lack of a slot. The table then stays full.
 fn is_making_room(node: &Node, episodes: &[api::LimitEpisode]) -> bool {
     node.core.policy.active_policy().is_some_and(|it| it.policy.aging().displace_idle.is_some())
         && node.ageing.status().aggressive
-        && episodes.iter().all(|it| it.action != api::LimitAction::Refused)
+        && !episodes.iter().any(|it| ["table_full", "table_reserved"].contains(&it.kind.as_str()))
 }
 
 /// Returns notices about the interfaces, routes, policy and kernel settings.

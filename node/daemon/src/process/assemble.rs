@@ -250,8 +250,11 @@ fn start_dataplane(
         SharedEngineParams { incarnation, hash_key: [rand::random(), rand::random()], clock };
     let fastpath: FastPathSetup = FastPathSetup::open(config, engine_params.hash_key);
     let shards: u16 = config.workers.worker_count;
-    let reply_index: Arc<ReplyIndex> =
-        Arc::new(ReplyIndex::new(shards, config.session_table_capacity.div_ceil(u32::from(shards).max(1))));
+    let largest_shard: u32 = config.session_table_capacity.div_ceil(u32::from(shards).max(1));
+    let reply_index: Arc<ReplyIndex> = Arc::new(ReplyIndex::new(
+        shards,
+        largest_shard + EngineConfig::extra_replica_slots_for(largest_shard),
+    ));
     let list_store: AddressListStore =
         AddressListStore::open(&config.cluster.state_directory).map_err(CommandFailure::usage_error)?;
     let port_settings: PortSettings = build_port_settings(config);
@@ -416,12 +419,14 @@ fn build_engines(
     let limit_state: Arc<SharedLimitState> =
         Arc::new(SharedLimitState::new(hash_key, config.session_table_capacity));
     let engines = (0..count).map(|shard_index| {
+        // The first shards take the remainder, so that the sum is the configured capacity.
+        let session_capacity: u32 = config.session_table_capacity / shards
+            + u32::from(u32::from(shard_index) < config.session_table_capacity % shards);
         let engine_config = EngineConfig {
             shard_index,
             shard_count: count,
-            // The first shards take the remainder, so that the sum is the configured capacity.
-            session_capacity: config.session_table_capacity / shards
-                + u32::from(u32::from(shard_index) < config.session_table_capacity % shards),
+            session_capacity,
+            extra_replica_slots: EngineConfig::extra_replica_slots_for(session_capacity),
             hash_key,
             node_id: config.node_id,
             incarnation,

@@ -250,7 +250,7 @@ impl ReplicaApplier<'_> {
                 cold.tracking_by_direction[Direction::Reply].tcp_tracking_flags & replied != replied;
             cold.tracking_by_direction[Direction::Reply].tcp_tracking_flags |= replied;
             if has_local_state_changed && self.sessions.hot(slot).connection_state == State::OneWay as u8 {
-                self.sessions.set_flow_state(slot, State::Replied);
+                self.settings().set_flow_state(slot, State::Replied);
                 self.settings().update_timeout_class(slot);
             }
             return DirectionStateMergeResult { has_local_state_changed, has_inferred_tcp_flags: false };
@@ -293,7 +293,7 @@ impl ReplicaApplier<'_> {
             return ApplyOutcome::NoCapacity;
         }
         if self.sessions.len() == self.sessions.capacity() {
-            self.admission().displace_oldest_handshake(None);
+            self.admission().displace_oldest_handshake(None, 0);
         }
         let Ok(slot) = self.sessions.insert(&received.key, received.hash) else {
             return ApplyOutcome::NoCapacity;

@@ -282,7 +282,7 @@ impl ReplicaApplier<'_> {
                 }
             };
             self.replication.add_and_log_tombstone(&mut self.counters.replication, &deletion, self.clock);
-            self.reporter().report_session_end(slot, reason);
+            self.reporter().report_session_end(slot, reason, false);
         }
         self.counters.sessions_ended_by_reason[reason as usize] += u64::from(is_local_owner);
         self.ending().remove_local(slot);

@@ -80,7 +80,7 @@ impl Tracker<'_> {
         hot.last_seen_ms = now.wrapping_ms_u32();
         let state = if direction == Direction::Reply { State::Replied } else { State::OneWay };
         if hot.connection_state != state as u8 {
-            self.sessions.set_flow_state(slot, state);
+            self.settings().set_flow_state(slot, state);
             self.settings().update_timeout_class(slot);
             if direction == Direction::Reply {
                 self.record_reply_seen(slot);
@@ -92,7 +92,7 @@ impl Tracker<'_> {
     fn track_other_protocol(&mut self, slot: SlotId, direction: Direction, now: Now) {
         self.sessions.restart_idle_timer(slot, now.wrapping_ms_u32());
         if direction == Direction::Reply && self.sessions.hot(slot).connection_state != State::Replied as u8 {
-            self.sessions.set_flow_state(slot, State::Replied);
+            self.settings().set_flow_state(slot, State::Replied);
             self.record_reply_seen(slot);
         }
     }

@@ -41,15 +41,20 @@ pub(super) struct Site {
 impl Site {
     /// Creates a node without replication. It has no default route yet.
     pub(super) fn standalone(layout: ZoneLayout, nat: &str) -> Site {
-        Site::new(1, layout, nat)
+        Site::new(1, layout, nat, |config| config)
     }
 
     /// Creates two nodes with different hash keys, of which node 1 is active. They have no default route yet.
     pub(super) fn pair(layout: ZoneLayout, nat: &str) -> Site {
-        Site::new(2, layout, nat)
+        Site::new(2, layout, nat, |config| config)
     }
 
-    fn new(node_count: u16, layout: ZoneLayout, nat: &str) -> Site {
+    pub(super) fn new(
+        node_count: u16,
+        layout: ZoneLayout,
+        nat: &str,
+        configure: fn(EngineConfig) -> EngineConfig,
+    ) -> Site {
         // Most tests loop over scenarios. The last one in the output is the one that failed.
         println!("scenario: {layout:?} {nat:?}");
         let policy = format!("{BASE_POLICY}{nat}");
@@ -62,7 +67,7 @@ impl Site {
         for node in 1..=node_count {
             let lab = cluster.node(node);
             let hash_key = [u64::from(node) * 0x9e37_79b9_7f4a, u64::from(node) * 0xc2b2_ae3d_27d4];
-            let config = EngineConfig { hash_key, ..*lab.engine.shard_state.config() };
+            let config = configure(EngineConfig { hash_key, ..*lab.engine.shard_state.config() });
             lab.engine = Engine::new(config, Arc::new(RouteSnapshot::empty())).unwrap();
             lab.set_policy(&policy);
             let groups = Arc::<ActiveGroups>::default();

@@ -57,6 +57,19 @@ fn answered_flow_stays_in_the_engine_until_its_uplink_returns() {
 }
 
 #[test]
+fn replicas_in_the_extra_slots_are_watched_too() {
+    let mut site = Site::new(2, TwoZones, GROUP_NAT, |config| match config.node_id {
+        1 => config,
+        _ => EngineConfig { session_capacity: 16, extra_replica_slots: 16, ..config },
+    });
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    let flows = site.open_many(V4);
+    site.set_routes(&[ProviderB], &[ProviderA]);
+    site.switch_over_to(2);
+    flows.iter().for_each(|flow| site.assert_forwards(flow));
+}
+
+#[test]
 fn one_way_flow_stays_if_the_best_route_is_denied() {
     let mut site = Site::standalone(TwoZones, GROUP_NAT);
     site.active().set_policy(&(BASE_POLICY.replace("to = \"any\"", "to = \"outside\"") + GROUP_NAT));

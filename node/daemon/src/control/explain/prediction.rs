@@ -65,6 +65,7 @@ pub(super) fn predict_under_policy(
         hash_key: [1, 2],
         node_id: 0,
         incarnation: 0,
+        extra_replica_slots: 0,
         icmp_errors_per_s: 1,
         fragment_config: FragmentConfig { max_datagrams: 1, ..FragmentConfig::default() },
     };

@@ -24,7 +24,7 @@ pub(super) async fn fill_tables(workers: NodeWorkers, percent: u8, create_idle: 
             engine.shard_state.policy().and_then(|policy| dummy_early_ageout_range_ms(policy));
         let idle_ms: u32 = window.filter(|_| create_idle).map_or(0, |window| window.start as u32);
         let target_sessions: u32 =
-            (u64::from(engine.shard_state.session_count_and_capacity().1) * u64::from(percent) / 100) as u32;
+            (u64::from(engine.shard_state.config().session_capacity) * u64::from(percent) / 100) as u32;
         engine.shard_state.create_dummy_sessions(target_sessions, SESSIONS_PER_BATCH, idle_ms, now)
     };
     let workers_ref: &NodeWorkers = &workers;

@@ -196,6 +196,8 @@ fn log_to_stderr(kind: RecordKind, record: &FlowRecord, dropped: u64) {
         start = record.started_at,
         end = (kind == RecordKind::Close).then_some(record.time.as_str()),
         duration_s = record.duration_s,
+        displaced = record.displaced,
+        idle_s = record.idle_s,
         protocol = record.protocol,
         source = record.source,
         source_port = record.source_port,

@@ -81,6 +81,8 @@ pub(crate) fn session_record(
             SessionEventKind::Ended(reason) => Some(reason.name().to_owned()),
             _ => None,
         },
+        displaced: event.is_displaced.then_some(true),
+        idle_s: event.is_displaced.then(|| event.occurred_at.ms_since(event.last_packet_at) as f64 / 1000.0),
         from_zone: names.name_registry.zone_name(event.zones[0]).to_owned(),
         to_zone: names.name_registry.zone_name(event.zones[1]).to_owned(),
         ingress_port: names.port_name(event.ingress_and_egress_ports[0]),

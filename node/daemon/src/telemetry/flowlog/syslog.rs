@@ -92,6 +92,8 @@ impl SyslogEncoder {
             ("start", record.started_at.clone()),
             ("end", (kind == RecordKind::Close).then(|| record.time.clone())),
             ("duration_s", record.duration_s.map(|s| format!("{s:.3}"))),
+            ("displaced", record.displaced.map(|it| it.to_string())),
+            ("idle_s", record.idle_s.map(|s| format!("{s:.3}"))),
             ("protocol", Some(record.protocol.clone())),
             ("source", Some(record.source.clone())),
             ("source_port", format_port(record.source_port)),

@@ -24,6 +24,7 @@ fn syslog_config(server: SocketAddr, transport: SyslogTransport) -> SyslogConfig
 pub(super) fn session_event(creation_time_and_serial: u64, kind: SessionEventKind) -> SessionEvent {
     let address = |last| std::net::IpAddr::from([10, 0, 0, last]).into();
     SessionEvent {
+        is_displaced: false,
         kind,
         occurred_at: Now(7_500),
         is_rule_logging_enabled: true,

@@ -5,7 +5,7 @@ use crate::core::display::{l4_port_for_display, protocol_name};
 use ipnet::IpNet;
 use std::sync::Arc;
 use tidegate_api::{LimitAction, format_count};
-use tidegate_dataplane::engine::{LimitHit, LimitKind};
+use tidegate_dataplane::engine::{DisplacementObstacle, LimitHit, LimitKind};
 use tidegate_rules::{NamedLimit, Policy, SessionRate};
 
 /// Replaces the name of a zone or limit that was removed from the policy after the hit.
@@ -84,7 +84,16 @@ impl NamedHit {
         let LimitHit { kind, count, threshold, tuple, .. }: LimitHit = self.hit;
         let address: String = self.counted_address();
         let source: String = format!("{address} in zone {}", self.zone_name);
+        let obstacle: Option<DisplacementObstacle> = self.hit.displacement_obstacle;
         let fact: String = match kind {
+            _ if obstacle == Some(DisplacementObstacle::FloodingSource) => format!(
+                "the session table is full, and {source} has {}, so it may displace no idle session",
+                format_count(count.into(), "unanswered flow")
+            ),
+            _ if obstacle == Some(DisplacementObstacle::LargeSource) => format!(
+                "the session table is full, and {source} has {}, so it may displace only its own idle sessions",
+                format_count(count.into(), "session")
+            ),
             LimitKind::TableFull => "the session table is full".to_owned(),
             LimitKind::TableReserve => {
                 "the session table is full, except for the slots reserved for rules with `critical = true`"
@@ -128,7 +137,19 @@ impl NamedHit {
             true => format!("; this is the count of the whole prefix, not of the host {}", tuple.src),
             false => String::new(),
         };
-        format!("{fact}{setting}{prefix_note}")
+        let obstacle_note: &str = match obstacle {
+            Some(DisplacementObstacle::NotInSync) => {
+                "; no idle session is displaced until this node is in sync"
+            }
+            Some(DisplacementObstacle::Flood) => {
+                "; no idle session is displaced, because too many flows are unanswered"
+            }
+            Some(DisplacementObstacle::NoIdleSession) => {
+                "; no session is idle for long enough to be displaced"
+            }
+            _ => "",
+        };
+        format!("{fact}{setting}{prefix_note}{obstacle_note}")
     }
 
     /// Describes the server and port, for which a public address has a separate set of NAT ports.
@@ -145,6 +166,13 @@ impl NamedHit {
             return Some(format!("`{}` of limit {name}", self.kind_name()));
         }
         let key: &str = match self.hit.kind {
+            _ if matches!(
+                self.hit.displacement_obstacle,
+                Some(DisplacementObstacle::FloodingSource | DisplacementObstacle::LargeSource)
+            ) =>
+            {
+                "aging.displace_idle"
+            }
             LimitKind::TableFull => "table.capacity",
             LimitKind::TableReserve => "limits.reserve_percent",
             LimitKind::SourceShare | LimitKind::DestinationShare | LimitKind::NatPortShare => {

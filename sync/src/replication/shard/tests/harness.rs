@@ -212,6 +212,7 @@ impl TestNode {
                 hash_key,
                 node_id: incarnation.node,
                 incarnation: incarnation.incarnation,
+                extra_replica_slots: 0,
                 icmp_errors_per_s: 10,
                 fragment_config: FragmentConfig { max_datagrams: 8, timeout_ms: 1000 },
             };
