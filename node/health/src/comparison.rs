@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn rule_route_is_remembered_until_no_node_has_it() {
+    fn rule_route_is_remembered_until_no_node_has_had_it_for_a_week() {
         let route = crate::report::ZoneRoute { prefix: "0.0.0.0/0".into(), zone: "dmz".into() };
         let with_rule =
             NodeReadiness { rule_tables: [(100, Some([route.clone()].into()))].into(), ..Default::default() };
@@ -189,20 +189,44 @@ mod tests {
         let port = crate::report::PortReadiness { zone: "dmz".into(), ..Default::default() };
         let unplugged = NodeReadiness { ports: vec![port], ..Default::default() };
         // The peer is silent, has the rule, has no carrier there, or has lost the rule too. It has the rule at the end.
-        for (meanwhile, issue_count) in
-            [(None, 1), (Some(&with_rule), 1), (Some(&unplugged), 1), (Some(&without), 0)]
-        {
+        for (meanwhile, days, issue_count) in [
+            (None, 9, 1),
+            (Some(&with_rule), 9, 1),
+            (Some(&unplugged), 9, 1),
+            (Some(&without), 6, 1),
+            (Some(&without), 9, 0),
+        ] {
             let mut restarted = PeerComparator::default();
             restarted.route_history.restore(vec![(100, route.clone())]);
             restarted.set_peers(&[2]);
             let mut issues = Vec::new();
-            for (second, peer) in (0..).zip([[meanwhile; 10], [Some(&with_rule); 10]].concat()) {
-                let now = Now(second * 1_000);
+            for (day, peer) in (0..).zip([vec![meanwhile; days], vec![Some(&with_rule); 2]].concat()) {
+                let now = Now(day * 86_400_000);
                 peer.into_iter().for_each(|it| restarted.record_report(2, it.clone(), now));
                 issues = restarted.compare(&without, &[], Vec::new(), now).node_wide_issues;
             }
             assert_eq!(issues.len(), issue_count);
         }
+    }
+
+    #[test]
+    fn changing_table_does_not_hide_a_lost_route() {
+        let node = |table: u32, prefix: String| {
+            let route = crate::report::ZoneRoute { prefix, zone: "dmz".into() };
+            NodeReadiness { rule_tables: [(table, Some([route].into()))].into(), ..Default::default() }
+        };
+        let (with_vpn, mut comparator) = (node(100, "0.0.0.0/0".into()), PeerComparator::default());
+        comparator.set_peers(&[2]);
+        comparator.compare(&with_vpn, &[], Vec::new(), Now(0));
+        let mut issues = Vec::new();
+        for second in 0..3_000 {
+            let now = Now(second * 1_000);
+            comparator.record_report(2, with_vpn.clone(), now);
+            let local = node(200, format!("2001:db8:{second:x}::/48"));
+            issues = comparator.compare(&local, &[], Vec::new(), now).node_wide_issues;
+        }
+        assert_eq!(issues, [ReadinessIssue::NoRuleRoute { table: 100, zone: "dmz".into() }]);
+        assert!(comparator.route_history.rule_routes().len() < 2_100);
     }
 
     #[test]

@@ -8,9 +8,11 @@ use tidegate_dataplane::time::Now;
 
 /// Size of the largest main table whose specific routes are compared. The limit bounds the size of a report.
 pub const MAX_COMPARED_ROUTES: usize = 512;
-/// A route in a rule's table is forgotten once no node has had it for this long. A handover takes less, even if a notify
-/// command moves the route.
-const FORGET_AFTER_MS: u64 = 5_000;
+/// Size from which each part of the history is trimmed.
+const HISTORY_ROUTES_MAX: usize = 4 * MAX_COMPARED_ROUTES;
+/// A route in a rule's table is forgotten once no node has had it for a week. After a shorter absence, it may have been
+/// lost on all nodes, and restored on only one.
+const FORGET_AFTER_MS: u64 = 7 * 24 * 3_600_000;
 
 /// A route, and the ID of the rule's table that has it.
 pub type RuleRoute = (u32, ZoneRoute);
@@ -148,11 +150,14 @@ impl SpecificRouteHistory {
 
     /// Records this node's current routes. Forgets the earlier routes if the history has grown too large.
     pub fn record(&mut self, local: &NodeReadiness) {
-        if local.omits_specific_routes || self.seen.len() > 4 * MAX_COMPARED_ROUTES {
+        if local.omits_specific_routes || self.seen.len() > HISTORY_ROUTES_MAX {
             self.seen.clear();
         }
         self.seen.extend(local.specific_routes.iter().cloned());
-        if self.seen_in_rule_tables.len() > 4 * MAX_COMPARED_ROUTES {
+        if self.seen_in_rule_tables.len() > HISTORY_ROUTES_MAX {
+            self.seen_in_rule_tables.retain(|_, missing_since| missing_since.is_none());
+        }
+        if self.seen_in_rule_tables.len() > HISTORY_ROUTES_MAX {
             self.seen_in_rule_tables.clear();
         }
         self.seen_in_rule_tables.extend(rule_routes(local).map(|route| (route, None)));
