@@ -56,6 +56,8 @@ pub enum Condition {
     AllUplinksDown(String),
     /// A default route that Tidegate does not own overrides the uplinks, or the kernel refuses their routes.
     UplinkRoutes(String),
+    /// No `ip rule` selects an uplink's `table`, so no host prefers that uplink.
+    UplinkTableUnused(String),
     /// An interface without an `[[uplink]]` has lost a default route since the daemon started.
     DefaultRouteLost(String),
     /// Kernel forwarding cannot be switched off, so traffic may bypass the policy.
@@ -390,6 +392,13 @@ impl Condition {
                 own("all_uplinks_down", Critical, Nothing, text, "check the providers and the probe targets")
             }
             Self::UplinkRoutes(text) => reported("uplink_routes", Warning, Nothing, text, "check `ip route`"),
+            Self::UplinkTableUnused(text) => own(
+                "uplink_table_unused",
+                Note,
+                Nothing,
+                text,
+                "add the rules, also to the network configuration, or remove `table` from the uplink",
+            ),
             Self::DefaultRouteLost(text) => own(
                 "default_route_lost",
                 Note,

@@ -42,6 +42,7 @@ pub(crate) async fn maintain_uplinks(node: Arc<Node>) {
             uplinks.probes.iter_mut().for_each(|probe| probe.tick(&node, &kernel));
             uplinks.end_hold_of_selected();
             problems.replace(Condition::UplinkRoutes, &uplinks.update_routes(core, &kernel).await);
+            problems.replace(Condition::UplinkTableUnused, &uplinks.unused_tables(&kernel));
             uplinks.publish(core, problems);
             problems.replace(Condition::DefaultRouteLost, &lost_routes.tick(core, &kernel));
         }
@@ -137,6 +138,21 @@ impl Uplinks {
         overrides
             .chain(table_overrides)
             .chain(error_of(None).map(|error| format!("cannot update the uplinks' routes: {error}")))
+            .collect()
+    }
+
+    /// Describes each uplink's table that no rule selects. A rule in one of its address families suffices.
+    fn unused_tables(&self, kernel: &ForwardingState) -> Vec<String> {
+        let uplinks = || self.probes.iter().filter_map(|it| Some((it.settings.table?, &it.settings)));
+        let mut unused: BTreeMap<u32, &Uplink> = uplinks().collect();
+        for (table, uplink) in uplinks() {
+            if kernel.routes.selected_tables.contains(&(table, uplink.gateway.is_ipv6())) {
+                unused.remove(&table);
+            }
+        }
+        unused
+            .iter()
+            .map(|(table, it)| format!("no `ip rule` selects table {table} of uplink {}", it.name))
             .collect()
     }
 
