@@ -2,6 +2,8 @@
 // These tests need the real clock to wait for processes.
 #![allow(clippy::disallowed_methods)]
 
+#[path = "cli/apply_policy.rs"]
+mod apply_policy;
 #[path = "cli/events.rs"]
 mod events;
 #[path = "cli/import.rs"]

@@ -17,6 +17,8 @@ use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_until};
 const CAPACITY: usize = 1_000;
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/pairs/apply-policy");
 
+const MANUAL_PAGE: &str = include_str!("../../../../docs/operating/several-pairs.md");
+
 /// Both ends of a TCP connection.
 type Connection = [TcpStream; 2];
 
@@ -90,29 +92,55 @@ fn one_cluster_of_four_nodes_refuses_the_excess() {
     assert!((CAPACITY * 9 / 10..CAPACITY * 11 / 10).contains(&count), "{count} connections");
 }
 
-/// Runs the script with a stand-in for `ssh`, which fails for the command lines that match the shell pattern `failing`.
-/// Returns its output or its errors.
-fn deploy(lab: &TestLab, policy: &str, confirm_within: &str, failing: &str) -> Result<String, String> {
+/// Runs `command` with a stand-in for `ssh`, which fails for the command lines that match the shell pattern `failing`.
+/// Returns its output and its errors.
+fn run_with_ssh(lab: &TestLab, command: &mut Command, failing: &str) -> Result<String, String> {
     let sockets: String = lab
         .members()
         .map(|it| format!("{}) socket={} ;;\n", it.name(), it.plan().control_socket.display()))
         .collect();
     let ssh = format!(
-        "#!/bin/sh\ncase $* in {failing}) exit 255 ;; esac\ncase $1 in {sockets} esac\nshift 2\n\
-         exec {} --control $socket \"$@\"\n",
+        "#!/bin/sh\ncase $* in {failing}) exit 255 ;; esac\ncase $1 in {sockets} esac\nshift\n\
+         tidegate() {{ {} --control $socket \"$@\"; }}\neval \"$*\"\n",
         find_binary("tidegate", "TIDEGATE_BIN").unwrap().display()
     );
     let ssh = lab.member(1).write_file("ssh", &ssh).unwrap();
     std::fs::set_permissions(&ssh, PermissionsExt::from_mode(0o755)).unwrap();
-    let output = Command::new(SCRIPT)
-        .arg(lab.member(1).write_file("next.toml", policy).unwrap())
-        .args(["node2,node1", "node4,node3"])
-        .env("CONFIRM_WITHIN", confirm_within)
-        .env("PATH", format!("{}:/usr/bin:/bin", ssh.parent().unwrap().display()))
-        .output()
-        .unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    let directory = ssh.parent().unwrap();
+    command.current_dir(directory).env("PATH", format!("{}:/usr/bin:/bin", directory.display()));
+    let output = command.output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    if output.status.success() { Ok(text) } else { Err(text) }
+}
+
+fn deploy(lab: &TestLab, policy: &str, confirm_within: &str, failing: &str) -> Result<String, String> {
+    let mut command = Command::new(SCRIPT);
+    command.arg(lab.member(1).write_file("next.toml", policy).unwrap()).args(["node2,node1", "node4,node3"]);
+    run_with_ssh(lab, command.env("CONFIRM_WITHIN", confirm_within).env("CHECK", "true"), failing)
+}
+
+#[lab_test]
+fn new_pair_gets_the_lists_and_blocks() {
+    let lab = start_clusters("pairsnew", &[&[1, 2], &[3, 4]]);
+    let (old, new) = (lab.member(1), lab.member(3));
+    let policy = PairsSite::policy().unwrap() + "[[address_list]]\nname = \"scanners\"\n";
+    old.run_checked(&["list", "replace", "scanners", "198.51.100.8", "--undeclared"]).unwrap();
+    old.run_checked(&["block", "198.51.100.7"]).unwrap();
+    old.run_checked(&["block", "198.51.100.9", "--for", "1h"]).unwrap();
+    for (recipe, block_count) in [("A new pair has empty lists", 1), ("With redundancy groups, do not", 2)] {
+        let output = deploy(&lab, &policy, "1m", "nothing").unwrap();
+        assert!(output.contains("list scanners is empty") && output.ends_with(": node4,node3\n"), "{output}");
+        let commands = MANUAL_PAGE.split_once(recipe).unwrap().1.split("```").nth(1).unwrap();
+        let commands = commands["sh".len()..].replace("ssh a1", "ssh node1").replace("ssh b1", "ssh node3");
+        run_with_ssh(&lab, Command::new("sh").args(["-ec", &commands]), "nothing").unwrap();
+        assert!(!deploy(&lab, &policy, "1m", "nothing").unwrap().contains("warning"));
+        assert_eq!(new.tidegate(&["list", "show", "scanners"]).unwrap().stdout.trim(), "198.51.100.8");
+        let blocks = new.tidegate(&["block", "-o", "json"]).unwrap().stdout;
+        assert_eq!(blocks.matches("198.51.100.").count(), block_count, "{blocks}");
+        assert_eq!(blocks.matches("\"left_s\": null").count(), 1, "{blocks}");
+        new.run_checked(&["list", "remove", "scanners", "198.51.100.8", "--yes"]).unwrap();
+        new.run_checked(&["unblock", "198.51.100.7"]).unwrap();
+    }
 }
 
 #[lab_test]
@@ -163,7 +191,7 @@ fn script_changes_all_pairs_or_none() {
     assert_eq!(reached(), [Some(1); 2]);
 
     lab.member(3).run_checked(&["policy", "confirm"]).unwrap();
-    let error = deploy(&lab, &only_first, "8s", "node[34]*policy?confirm*").unwrap_err();
+    let error = deploy(&lab, &only_first, "15s", "node[34]*policy?confirm*").unwrap_err();
     assert!(error.ends_with(": node4,node3\n"), "{error}");
     wait_until("the second pair rolls back", is_settled);
     assert_eq!(reached(), [Some(0), Some(1)]);
