@@ -2,6 +2,7 @@
 //! (bpf/redirect_drops.bpf.c).
 
 use crate::error::PortError;
+use crate::sys::load_despite_signals;
 use aya::maps::{Array, HashMap, Map};
 use aya::programs::BtfTracePoint;
 use aya::{Btf, Ebpf, EbpfLoader};
@@ -35,7 +36,7 @@ impl RedirectDropMonitor {
         for (name, tracepoint) in TRACEPOINT_PROGRAMS {
             let program = bpf.program_mut(name).ok_or_else(missing_program_error).map_err(kernel_error)?;
             let program: &mut BtfTracePoint = program.try_into().map_err(|e| wrap_error(&e))?;
-            program.load(tracepoint, &btf).map_err(|e| wrap_error(&e))?;
+            load_despite_signals(|| program.load(tracepoint, &btf)).map_err(|e| wrap_error(&e))?;
             program.attach().map_err(|e| wrap_error(&e))?;
         }
         Ok(RedirectDropMonitor { bpf })

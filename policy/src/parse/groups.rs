@@ -21,7 +21,7 @@ const HOLD_DOWN_S_DEFAULT: u32 = 10;
 #[derive(Default)]
 struct SeenIdsAndAddresses {
     services: std::collections::BTreeSet<String>,
-    virtual_macs: Vec<Mac>,
+    virtual_macs: std::collections::BTreeSet<Mac>,
     text_offsets_by_group_id: BTreeMap<u32, usize>,
     /// The virtual addresses. Link-local ones are also keyed by interface, because the same address can be
     /// used on each link.

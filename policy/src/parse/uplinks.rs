@@ -72,7 +72,17 @@ fn parse_table(
     earlier: &[Uplink],
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<u32> {
-    let (table, at) = (section.integer("table", r)?, start_offset(section.get("table")?));
+    let value = section.get("table")?;
+    let at: usize = start_offset(value);
+    if let Some(name) = value.get_ref().as_str().filter(|it| it.trim().parse::<u32>().is_err()) {
+        let message =
+            format!("`table` in {} is the name {}", section.diagnostic_label, quote_for_message(name));
+        let help: &str =
+            "write the table's number from rt_tables, such as 100, because names can differ between nodes";
+        r.error(at, message, help.to_owned());
+        return None;
+    }
+    let table: u32 = section.integer("table", r)?;
     let owner: String = match (table, earlier.iter().find(|it| it.table == Some(table))) {
         (252..=255, _) => "the kernel".to_owned(),
         (7400..=7499, _) => "Tidegate's own routes".to_owned(),

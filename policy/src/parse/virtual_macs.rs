@@ -4,6 +4,7 @@ use crate::location::quote_for_message;
 use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_rules::RedundancyGroup;
@@ -12,20 +13,38 @@ use toml::de::DeValue;
 
 const KEY: &str = "virtual_mac";
 const DERIVED: &str = "auto";
+const FORMS_HELP: &str =
+    r#"write virtual_mac = ["inside"], or virtual_mac = { inside = "00:00:5e:00:01:33" }"#;
 
 /// Returns the group's MAC address for each port. `taken` holds those of the earlier groups.
 pub(super) fn parse_virtual_macs(
     section: &TomlSection<'_>,
     group: &RedundancyGroup,
-    taken: &[Mac],
+    taken: &BTreeSet<Mac>,
     r: &mut DiagnosticCollector<'_>,
 ) -> Vec<(Arc<str>, Mac)> {
     let label: String = format!("`{KEY}` in {}", section.diagnostic_label);
+    let first_addresses: BTreeMap<&str, IpAddr> =
+        group.virtual_addresses.iter().rev().map(|(port, address)| (&**port, *address)).collect();
+    let balanced: BTreeSet<&str> = group.balanced_ports.iter().map(|port| &**port).collect();
+    let mut named: BTreeSet<&str> = BTreeSet::new();
     let mut found: Vec<(Arc<str>, Mac)> = Vec::new();
     for (at, port, text) in read_entries(section, &label, r) {
-        let mac = match found.iter().any(|(other, _)| **other == *port) {
-            true => Err(("more than once".to_owned(), "name each port only once")),
-            false => choose_mac(group, port, text, taken),
+        let mac = match first_addresses.get(port) {
+            None => Err((
+                "although the group has no address there".to_owned(),
+                if port == DERIVED || parse_mac(port).is_some() {
+                    FORMS_HELP
+                } else {
+                    "name only ports from the group's `addresses`"
+                },
+            )),
+            Some(_) if !named.insert(port) => Err(("more than once".to_owned(), "name each port only once")),
+            Some(_) if balanced.contains(port) => Err((
+                "although it is in `balance`, which gives its hosts the nodes' own MAC addresses".to_owned(),
+                "remove the port from one of the two",
+            )),
+            Some(first_address) => choose_mac(port, *first_address, text, taken),
         };
         match mac {
             Ok(mac) => found.push((port.into(), mac)),
@@ -58,8 +77,7 @@ fn read_entries<'t>(
             section.strings(KEY, r).into_iter().flatten().map(|(at, port)| (at, port, DERIVED)).collect()
         }
         _ => {
-            let help = format!(r#"write {KEY} = ["inside"], or {KEY} = {{ inside = "00:00:5e:00:01:33" }}"#);
-            r.error(start_offset(value), format!("{label} names no port"), help);
+            r.error(start_offset(value), format!("{label} names no port"), FORMS_HELP.to_owned());
             Vec::new()
         }
     }
@@ -67,23 +85,13 @@ fn read_entries<'t>(
 
 /// Returns the port's MAC address, or else the end of an error message and its help.
 fn choose_mac(
-    group: &RedundancyGroup,
     port: &str,
+    first_address: IpAddr,
     text: &str,
-    taken: &[Mac],
+    taken: &BTreeSet<Mac>,
 ) -> Result<Mac, (String, &'static str)> {
-    let Some((_, first_address)) = group.virtual_addresses.iter().find(|(name, _)| **name == *port) else {
-        return Err((
-            "although the group has no address there".to_owned(),
-            "name only ports from the group's `addresses`",
-        ));
-    };
-    if group.balanced_ports.iter().any(|name| **name == *port) {
-        let problem = "although it is in `balance`, which gives its hosts the nodes' own MAC addresses";
-        return Err((problem.to_owned(), "remove the port from one of the two"));
-    }
     let mac: Option<Mac> =
-        if text == DERIVED { Some(derive_mac(port, *first_address)) } else { parse_mac(text) };
+        if text == DERIVED { Some(derive_mac(port, first_address)) } else { parse_mac(text) };
     match mac {
         None => Err((
             format!("with {}, which is not a MAC address", quote_for_message(text)),

@@ -258,6 +258,8 @@ fn virtual_mac_rejects_what_cannot_work() {
         ("{ inside = '' }", "not a MAC address"),
         ("{ inside = 51 }", "not a string"),
         ("true", "names no port"),
+        ("'auto'", r#"write virtual_mac = ["inside"]"#),
+        ("'00:00:5e:00:01:33'", "or virtual_mac = { inside = "),
         ("{}", "names no port"),
         ("[]", "is empty"),
         (second_group, "another group uses"),

@@ -37,6 +37,8 @@ fn unusable_uplinks_are_refused() {
         (format!("{UPLINK}keep_sessions = 'udp'"), "keep_sessions"),
         (UPLINK.replace("fibre", "cable") + UPLINK, "`cable` already uses"),
         (format!("{UPLINK}table = 0"), "table"),
+        (format!("{UPLINK}table = 'isp2'"), "write the table's number"),
+        (format!("{UPLINK}table = '100'"), "write 100, without quotes"),
         (format!("{UPLINK}table = 254"), "reserved for the kernel"),
         (format!("{UPLINK}table = 7410"), "reserved for Tidegate"),
         (

@@ -24,7 +24,7 @@ pub(super) struct AddressSelectedPort {
 }
 
 /// Returns the script. `host_chains` is the result of [`build_host_chains`]. If the next kernel lacks `nft_socket`,
-/// tidegate-services.service cuts `nat_guard` out by its first and last line.
+/// tidegate-services.service cuts `nat_guard` out by its first and last line, and deletes the `socket wildcard` rule.
 pub(super) fn build_script(
     inputs: &NftTableInputs,
     nat_guard: Option<&str>,
@@ -109,7 +109,7 @@ mod tests {
 
     /// Runs the boot unit's command with an `nft` that lacks `nft_socket`. Fails if the other rules do not load.
     #[test]
-    fn boot_unit_falls_back_to_rules_without_nat_guard() {
+    fn boot_unit_falls_back_to_the_rules_that_match_no_socket() {
         let text = "[[zone]]\nname = \"wan\"\nservices = []\n[[source_nat]]\nname = \"n\"\nto = \"wan\"\naddress = \"interface\"";
         let file = tidegate_config::policy::check_committed_policy("p", text).1.unwrap();
         let policy = tidegate_rules::compile(&file, 1, &mut Default::default()).unwrap();
@@ -121,7 +121,8 @@ mod tests {
             (table::build_nat_guard_chain(&policy, &inputs), build_host_chains(&file, &inputs, &[]));
         let [with_guard, without] =
             [guard.as_deref(), None].map(|it| build_script(&inputs, it, host.as_deref()));
-        assert!(with_guard.contains("nat_guard"));
+        assert!(with_guard.contains("nat_guard") && without.contains(" socket "));
+        let without: String = without.split_inclusive('\n').filter(|it| !it.contains(" socket ")).collect();
         let directory = crate::fake::create_temp_dir("boot");
         let rules = directory.path().join("services.nft");
         std::fs::write(&rules, with_guard).unwrap();
@@ -129,7 +130,7 @@ mod tests {
         for key in ["ExecStart=", "ExecReload="] {
             let command = unit.lines().find(|it| it.starts_with(key)).unwrap().split('\'').nth(1).unwrap();
             let nft =
-                r#"nft() { text=$(cat "$2"); case $text in *nat_guard*) return 1;; esac; echo "$text"; }; "#;
+                r#"nft() { text=$(cat "$2"); case $text in *" socket "*) return 1;; esac; echo "$text"; }; "#;
             let mut shell = std::process::Command::new("sh");
             shell.arg("-c").arg(nft.to_owned() + &command.replace("$$", "$")).env("RULES", &rules);
             assert_eq!(String::from_utf8(shell.output().unwrap().stdout).unwrap(), without);
