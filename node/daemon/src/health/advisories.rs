@@ -133,9 +133,10 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
 
 /// Returns true while new flows may displace idle sessions, and none is refused for lack of a slot. The table then stays full.
 fn is_making_room(node: &Node, episodes: &[api::LimitEpisode]) -> bool {
+    const LACK_OF_SLOTS: [&str; 4] = ["table_full", "table_reserved", "source_share", "destination_share"];
     node.core.policy.active_policy().is_some_and(|it| it.policy.aging().displace_idle.is_some())
         && node.ageing.status().aggressive
-        && !episodes.iter().any(|it| ["table_full", "table_reserved"].contains(&it.kind.as_str()))
+        && !episodes.iter().any(|it| LACK_OF_SLOTS.contains(&it.kind.as_str()))
 }
 
 /// Returns notices about the interfaces, routes, policy and kernel settings.
