@@ -7,10 +7,10 @@ use super::check::Violation;
 use super::counts::Counts;
 use super::disk::SimDisk;
 use super::requests::new_proposal;
-use super::world::{RaftWorld, grants_vote};
+use super::world::{RaftWorld, Reverts, grants_vote};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use tidegate_sync::cluster::{Command, NodeId, RequestId, Role};
 use tidegate_sync::raft::{PeerHistory, StepError};
 
@@ -19,18 +19,6 @@ const SETTLE_US: u64 = 3_000_000;
 const FIRST_NODE: NodeId = NodeId(1);
 const SECOND_NODE: NodeId = NodeId(2);
 const WITNESS: NodeId = NodeId(3);
-
-#[derive(Default)]
-pub(super) struct Reverts {
-    members: BTreeSet<NodeId>,
-    /// The index that a member has been shown to lack.
-    lost_index_by_member: BTreeMap<NodeId, u64>,
-    /// The next member that shows a loss fails for a while.
-    crashes_next_leader: bool,
-    leaders_crashed: u64,
-    /// True if `status` would report `state_differs` or a stopped leader.
-    is_difference_reported: bool,
-}
 
 pub(super) fn simulate(seed: u64, counts: &mut Counts) -> Result<(), Violation> {
     let mut world = RaftWorld::new(seed)?;

@@ -4,13 +4,12 @@ use super::check::{InvariantChecker, Violation};
 use super::counts::Counts;
 use super::net::{Impairments, SimPaths};
 use super::node::RaftSimNode;
-use super::revert::Reverts;
 use super::rng::{Rng, mix};
 use super::time::Scheduler;
 use crate::requests::{Clients, monotonic_ms, new_proposal};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use tidegate_sync::cluster::{
     BootstrapParams, ClusterId, ClusterState, Command, NodeId, Outcome, Proposal, StoreId,
 };
@@ -107,6 +106,19 @@ pub(super) struct RaftWorld {
     pub(super) faults_paused_until: u64,
     /// Set once a disk has returned to an earlier state. Raft's invariants then no longer hold.
     pub(super) reverts: Option<Reverts>,
+}
+
+/// The state of the scenario in `revert`.
+#[derive(Default)]
+pub(super) struct Reverts {
+    pub(super) members: BTreeSet<NodeId>,
+    /// The index that a member has been shown to lack.
+    pub(super) lost_index_by_member: BTreeMap<NodeId, u64>,
+    /// The next member that shows a loss fails for a while.
+    pub(super) crashes_next_leader: bool,
+    pub(super) leaders_crashed: u64,
+    /// True if `status` would report `state_differs` or a stopped leader.
+    pub(super) is_difference_reported: bool,
 }
 
 impl RaftWorld {

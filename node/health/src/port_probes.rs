@@ -2,8 +2,7 @@
 //!
 //! Silence does not show whose port is broken, so no result of this module is an input to the election.
 
-use crate::report::NodeReadiness;
-use serde::{Deserialize, Serialize};
+use crate::report::{NodeReadiness, PortLink, PortProbeReport, SilentPort};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
@@ -21,35 +20,6 @@ const REPORT_INTERVAL_MS: u64 = 1_250;
 const REPORT_LIFETIME_MS: u64 = 4_000;
 /// The kernel keeps an entry for up to four seconds while its probes go unanswered.
 const OWN_ADDRESS_PROOF_MS: u64 = 5_000;
-
-/// The part of a readiness report that concerns the ports with virtual addresses.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct PortProbeReport {
-    pub links: BTreeMap<String, PortLink>,
-    /// The age of the last answer between the node and a peer, by port and peer. Passing it on keeps the history through
-    /// a takeover and through the restart of one node.
-    pub answer_age_ms: BTreeMap<String, BTreeMap<u16, u64>>,
-    pub silent_ports: Vec<SilentPort>,
-}
-
-/// A port that carries traffic.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct PortLink {
-    /// Changes whenever the link goes down, however briefly.
-    pub generation: u64,
-    pub mac: [u8; 6],
-    pub address: Option<IpAddr>,
-}
-
-/// A port on which the active node does not answer a standby.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct SilentPort {
-    pub port: String,
-    pub active_node: u16,
-    pub has_virtual_mac: bool,
-    /// False if the port has never worked between the two nodes, or has only just come up.
-    pub is_fault: bool,
-}
 
 /// The state of one group's probes on one port.
 pub struct ProbeObservation<'a> {

@@ -1,7 +1,6 @@
 //! The readiness report that nodes exchange about once per second, and the result of comparing the reports.
 
 use crate::issue::{PortDownCause, ReadinessIssue};
-use crate::port_probes::PortProbeReport;
 use crate::service::ServiceStanding;
 use crate::uplink::UplinkHealth;
 use serde::{Deserialize, Serialize};
@@ -216,4 +215,33 @@ impl NodeReadiness {
         let carries_traffic = |name: &str| self.ports.iter().any(|it| it.port == name && it.carries_traffic);
         self.ranking.as_ref().is_some_and(|it| is_spare_uplink(port, &it.uplink_ports, carries_traffic))
     }
+}
+
+/// The part of a readiness report that concerns the ports with virtual addresses.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PortProbeReport {
+    pub links: BTreeMap<String, PortLink>,
+    /// The age of the last answer between the node and a peer, by port and peer. Passing it on keeps the history through
+    /// a takeover and through the restart of one node.
+    pub answer_age_ms: BTreeMap<String, BTreeMap<u16, u64>>,
+    pub silent_ports: Vec<SilentPort>,
+}
+
+/// A port that carries traffic.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct PortLink {
+    /// Changes whenever the link goes down, however briefly.
+    pub generation: u64,
+    pub mac: [u8; 6],
+    pub address: Option<IpAddr>,
+}
+
+/// A port on which the active node does not answer a standby.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct SilentPort {
+    pub port: String,
+    pub active_node: u16,
+    pub has_virtual_mac: bool,
+    /// False if the port has never worked between the two nodes, or has only just come up.
+    pub is_fault: bool,
 }

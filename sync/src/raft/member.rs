@@ -3,7 +3,7 @@
 use super::entry;
 use super::entry::ReadId;
 use super::injected_bugs::BugInjectingStore;
-use super::lost_changes::{LossState, SavedLoss};
+use super::loss::{LossState, SavedLoss};
 use super::mirror::LogMirror;
 use super::open::RaftOpenError;
 use super::store::{RaftLogStore, StoreError};

@@ -10,6 +10,7 @@ mod drive;
 mod entry;
 mod housekeeping;
 mod injected_bugs;
+mod loss;
 mod lost_changes;
 mod member;
 mod memory;
@@ -23,7 +24,7 @@ mod validate;
 
 pub use entry::ReadId;
 pub use entry::{EntryError, apply_log_tail_as_committed};
-pub use lost_changes::{LossState, LostEntry, PeerHistory, SavedLoss};
+pub use loss::{LossState, LostEntry, PeerHistory, SavedLoss};
 pub use member::{
     CompactionThresholds, DriveOutput, INFLIGHT_MESSAGES_MAX, RaftConfig, RaftMember, RaftProposeError,
 };

@@ -4,12 +4,12 @@
 use super::Limits;
 use super::shared::{KeyKind, SharedLimitState, mask_if_ipv6};
 use super::sketch::{CountChange, KeyHash};
-use super::unanswered::unanswered_key;
 use crate::addr::{Addr, proto};
 use crate::engine::sessions::Sessions;
 use crate::names::ZoneId;
 use crate::session::record::{ColdLines, count_flag};
 use crate::session::{State, tcp};
+use crate::splitmix;
 use crate::table::{HotLine, SlotId};
 use tidegate_rules::{LimitId, LimitIndex, NamedLimit};
 
@@ -278,4 +278,9 @@ impl Limits {
 /// Returns the key of the source's IPv6 /64, or of its IPv4 address.
 pub(super) fn subnet_key(shared: &SharedLimitState, zone: ZoneId, source: Addr) -> KeyHash {
     shared.key(KeyKind::SourceSubnet, zone.0.into(), mask_if_ipv6(source, IPV6_SUBNET_LEN))
+}
+
+/// Returns the key under which the handshakes, or the other unanswered flows, of `key` are counted.
+pub(super) fn unanswered_key(key: KeyHash, is_tcp: bool) -> KeyHash {
+    if is_tcp { key.sibling() } else { KeyHash(splitmix::finalize(key.0)) }
 }

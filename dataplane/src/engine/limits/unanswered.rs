@@ -2,14 +2,13 @@
 //! (`docs/internals/overload.md#idle-sessions`).
 
 use super::Limits;
-use super::counting::{IPV6_SUBNET_LEN, subnet_key};
+use super::counting::{IPV6_SUBNET_LEN, subnet_key, unanswered_key};
 use super::hit::NewFlow;
 use super::shared::{KeyKind, mask_if_ipv6};
 use super::sketch::KeyHash;
 use crate::addr::{Addr, proto};
 use crate::engine::sessions::Sessions;
 use crate::names::ZoneId;
-use crate::splitmix;
 
 /// Handshakes and other unanswered flows are a flood from this share of the sessions.
 const FLOOD_PERCENT: u64 = 5;
@@ -42,11 +41,6 @@ pub(in crate::engine) struct SourceExcess {
 
 pub(in crate::engine) fn flood_threshold(sessions: &Sessions) -> u32 {
     (u64::from(sessions.len()) * FLOOD_PERCENT / 100) as u32
-}
-
-/// Returns the key under which the handshakes, or the other unanswered flows, of `key` are counted.
-pub(super) fn unanswered_key(key: KeyHash, is_tcp: bool) -> KeyHash {
-    if is_tcp { key.sibling() } else { KeyHash(splitmix::finalize(key.0)) }
 }
 
 impl Limits {

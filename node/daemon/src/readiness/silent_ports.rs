@@ -8,7 +8,8 @@ use std::sync::Arc;
 use tidegate_dataplane::group::ActiveGroups;
 use tidegate_dataplane::route::PortId;
 use tidegate_health::condition::Condition;
-use tidegate_health::port_probes::{PortLink, PortObservations, ProbeObservation, SilentPort};
+use tidegate_health::port_probes::{PortObservations, ProbeObservation};
+use tidegate_health::report::{PortLink, SilentPort};
 use tidegate_netlink::{ForwardingState, PortState};
 use tidegate_util::lock;
 

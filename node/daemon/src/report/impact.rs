@@ -9,7 +9,7 @@ use tidegate_api::{
 };
 use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::issue::{describe_issues, without_consequences};
-use tidegate_health::port_probes::SilentPort;
+use tidegate_health::report::SilentPort;
 
 /// The sync state and readiness of the nodes.
 pub(crate) struct ClusterReadiness {

@@ -2,8 +2,7 @@
 //! because a DHCP client needs the same keywords.
 
 use super::interfaces::{LogicalInterfaces, with_default_unit_number};
-use super::system_services::is_partial_export;
-use super::tree::{ConfigTree, StatementId};
+use super::tree::{ConfigTree, StatementId, is_partial_export};
 use ipnet::Ipv4Net;
 use std::collections::BTreeSet;
 

@@ -5,8 +5,8 @@ use super::super::report::{ImportReport, TrafficEffect};
 use super::dhcp::{DHCP_SERVICE, DHCPV6_SERVICE, DhcpListeners, is_dhcp_client};
 use super::interfaces::LogicalInterfaces;
 use super::restrictions::Restriction;
-use super::system_services::{is_partial_export, is_service_disabled};
-use super::tree::{ConfigTree, ROOT, StatementId};
+use super::system_services::is_service_disabled;
+use super::tree::{ConfigTree, ROOT, StatementId, is_partial_export};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,7 +4,7 @@
 use super::super::report::{ImportReport, TrafficEffect};
 use super::interfaces::{LogicalInterfaces, with_default_unit_number};
 use super::restrictions::Restriction;
-use super::tree::{ConfigTree, ROOT, StatementId};
+use super::tree::{ConfigTree, ROOT, StatementId, is_partial_export};
 use std::collections::BTreeSet;
 
 /// The daemons that run only if they are configured: the Tidegate service, its port and its Junos hierarchy.
@@ -27,11 +27,6 @@ const HARMLESS_OPTIONS: &str = "root-login protocol-version ciphers macs key-exc
     stats-cache-lifetime routing-instance-access";
 /// Options that restrict the clients of a daemon wherever they are nested in its hierarchy.
 const RESTRICTING_OPTIONS: [&str; 3] = ["port", "interface", "access-list"];
-
-/// Returns true if the file has no `system services`, so that it does not show which daemons run.
-pub(super) fn is_partial_export(tree: &ConfigTree<'_>) -> bool {
-    tree.find_child(ROOT, "system").and_then(|system| tree.find_child(system, "services")).is_none()
-}
 
 /// Returns true if the file shows that Junos does not run the daemon of a service.
 pub(super) fn is_service_disabled(tree: &ConfigTree<'_>, service: &str) -> bool {

@@ -318,3 +318,8 @@ impl<'t> TreeNode<'t> {
         }
     }
 }
+
+/// Returns true if the file has no `system services`, so that it does not show which daemons run.
+pub(super) fn is_partial_export(tree: &ConfigTree<'_>) -> bool {
+    tree.find_child(ROOT, "system").and_then(|system| tree.find_child(system, "services")).is_none()
+}
