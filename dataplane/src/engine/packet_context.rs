@@ -3,7 +3,7 @@
 use crate::addr::{Addr, SessionKey, Tuple};
 use crate::names::ZoneId;
 use crate::packet::{L4, Packet, tcp_flags};
-use crate::route::{PortId, RouteKey, RouteResolution, RouteSnapshot};
+use crate::route::{Egress, PortId, RouteKey, RouteResolution, RouteSnapshot};
 use tidegate_rules::FlowPrefixPositions;
 
 const IPV6_DESTINATION_OFFSET: usize = 24;
@@ -50,6 +50,11 @@ impl PacketContext {
     pub(super) fn best_egress_zone(&self, routes: &RouteSnapshot) -> Option<ZoneId> {
         let RouteResolution::Routed { port, .. } = self.best_route(routes) else { return None };
         routes.host_zone_by_port_id(port, self.route_key().dst)
+    }
+
+    #[inline]
+    pub(super) fn exceeds_mtu(&self, egress: &Egress) -> bool {
+        u32::from(self.packet.ip_len()) > egress.mtu
     }
 
     /// Returns the destination of a request before prefix translation and destination NAT.

@@ -56,24 +56,6 @@ impl Forwarder {
         Ok(egress)
     }
 
-    /// Returns the egress for a locally generated packet that takes `route`. If the next hop is unresolved,
-    /// requests resolution and returns `Err` with the verdict to wait for it. `Err(None)` means that there is
-    /// no usable route.
-    pub(in crate::engine) fn generated_packet_egress(
-        &mut self,
-        state: &mut ShardState,
-        route: RouteResolution,
-    ) -> Result<Egress, Option<Verdict>> {
-        match egress_for_route(&state.routes, route) {
-            Ok((_, egress)) => Ok(egress),
-            Err(EgressError::AwaitNeighbour(verdict)) => {
-                self.request_neighbour_resolution(state, verdict);
-                Err(Some(verdict))
-            }
-            Err(EgressError::Drop(_)) => Err(None),
-        }
-    }
-
     /// Handles a failed egress lookup: waits for neighbour resolution, or drops the packet and sends an ICMP
     /// error where appropriate.
     pub(in crate::engine) fn handle_egress_error(
@@ -87,7 +69,7 @@ impl Forwarder {
     ) -> Verdict {
         let reason = match error {
             EgressError::AwaitNeighbour(verdict) => {
-                self.request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(state, verdict);
                 return verdict;
             }
             EgressError::Drop(reason) => reason,
@@ -112,14 +94,27 @@ impl Forwarder {
         }
         Verdict::Drop(reason)
     }
+}
 
-    pub(in crate::engine) fn request_neighbour_resolution(
-        &mut self,
-        state: &mut ShardState,
-        verdict: Verdict,
-    ) {
-        if let Verdict::AwaitNeighbour { port, next_hop } = verdict {
-            state.reporter().push_event(EngineEvent::NeighbourMissing { port, next_hop });
+/// Returns the egress for a locally generated packet that takes `route`. If the next hop is unresolved,
+/// requests resolution and returns `Err` with the verdict to wait for it. `Err(None)` means that there is
+/// no usable route.
+pub(super) fn generated_packet_egress(
+    state: &mut ShardState,
+    route: RouteResolution,
+) -> Result<Egress, Option<Verdict>> {
+    match egress_for_route(&state.routes, route) {
+        Ok((_, egress)) => Ok(egress),
+        Err(EgressError::AwaitNeighbour(verdict)) => {
+            request_neighbour_resolution(state, verdict);
+            Err(Some(verdict))
         }
+        Err(EgressError::Drop(_)) => Err(None),
+    }
+}
+
+pub(super) fn request_neighbour_resolution(state: &mut ShardState, verdict: Verdict) {
+    if let Verdict::AwaitNeighbour { port, next_hop } = verdict {
+        state.reporter().push_event(EngineEvent::NeighbourMissing { port, next_hop });
     }
 }

@@ -5,6 +5,7 @@
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
+use crate::engine::forwarder::egress::request_neighbour_resolution;
 use std::net::IpAddr;
 
 use crate::engine::{Forwarder, Frame, ShardState, Verdict};
@@ -112,7 +113,7 @@ impl Forwarder {
         let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
-                self.request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(state, verdict);
                 return verdict;
             }
             Err(EgressError::Drop(reason)) => return Verdict::Drop(reason),

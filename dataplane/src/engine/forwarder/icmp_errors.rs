@@ -1,5 +1,6 @@
 //! Forwards ICMP errors that relate to an existing session.
 
+use super::egress::request_neighbour_resolution;
 use super::ipsec::requires_ipsec;
 use crate::addr::proto;
 use crate::drops::DropReason;
@@ -49,7 +50,7 @@ impl Forwarder {
             return Verdict::Drop(DropReason::NatMismatch);
         }
         if let Some(seq) = error.quoted_tcp_seq
-            && !self.is_plausible_quoted_seq(state, slot, quoted_dir, seq)
+            && !is_plausible_quoted_seq(state, slot, quoted_dir, seq)
         {
             return unmatched;
         }
@@ -60,7 +61,7 @@ impl Forwarder {
         let egress = match self.session_egress(state, slot, error_dir, ctx) {
             Ok(egress) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
-                self.request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(state, verdict);
                 return verdict;
             }
             Err(EgressError::Drop(reason)) => return Verdict::Drop(reason),
@@ -75,7 +76,7 @@ impl Forwarder {
         if ctx.packet.ttl <= 1 {
             return Verdict::Drop(DropReason::TtlExpired);
         }
-        if self.exceeds_mtu(ctx, &egress) {
+        if ctx.exceeds_mtu(&egress) {
             return Verdict::Drop(DropReason::TooBig);
         }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);
@@ -93,30 +94,24 @@ impl Forwarder {
         }
         verdict
     }
+}
 
-    /// Returns true if the sender in `direction` can have sent sequence number `seq`, which an off-path
-    /// attacker would have to guess.
-    ///
-    /// If that direction passes through another node, the check uses the acknowledgements and window of the
-    /// opposite direction. If the connection has just moved here from another node, it uses the last
-    /// unconfirmed segment.
-    fn is_plausible_quoted_seq(
-        &self,
-        state: &ShardState,
-        slot: SlotId,
-        direction: Direction,
-        seq: u32,
-    ) -> bool {
-        let directions = &state.sessions.cold_lines(slot).tracking_by_direction;
-        let (own, other) = (&directions[direction], &directions[direction.opposite()]);
-        let window = other.window_max.max(MAX_UNSCALED_WINDOW);
-        let seq_in_range = |from: u32, to: u32| seq_le(from.wrapping_sub(window), seq) && seq_le(seq, to);
-        let unverified_end =
-            state.replication.unverified_segments(slot).and_then(|segments| segments.segment_end(direction));
-        seq_in_range(own.seq_max, own.seq_max)
-            || (other.ack_max != 0 && seq_in_range(other.ack_max, other.window_right_edge))
-            || unverified_end.is_some_and(|end| seq_in_range(end, end))
-    }
+/// Returns true if the sender in `direction` can have sent sequence number `seq`, which an off-path
+/// attacker would have to guess.
+///
+/// If that direction passes through another node, the check uses the acknowledgements and window of the
+/// opposite direction. If the connection has just moved here from another node, it uses the last
+/// unconfirmed segment.
+fn is_plausible_quoted_seq(state: &ShardState, slot: SlotId, direction: Direction, seq: u32) -> bool {
+    let directions = &state.sessions.cold_lines(slot).tracking_by_direction;
+    let (own, other) = (&directions[direction], &directions[direction.opposite()]);
+    let window = other.window_max.max(MAX_UNSCALED_WINDOW);
+    let seq_in_range = |from: u32, to: u32| seq_le(from.wrapping_sub(window), seq) && seq_le(seq, to);
+    let unverified_end =
+        state.replication.unverified_segments(slot).and_then(|segments| segments.segment_end(direction));
+    seq_in_range(own.seq_max, own.seq_max)
+        || (other.ack_max != 0 && seq_in_range(other.ack_max, other.window_right_edge))
+        || unverified_end.is_some_and(|end| seq_in_range(end, end))
 }
 
 /// Returns true if the destination host of a UDP packet itself reports port unreachable or, for IPv4,

@@ -10,6 +10,8 @@ use crate::addr::{Addr, Mac, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::ipsec::requires_ipsec;
 use crate::engine::forwarder::new_flow::FirstPacketEgress;
+use crate::engine::forwarder::new_flow::first_packet_drop_reason;
+use crate::engine::forwarder::setup::create_session;
 use crate::engine::limits::NewFlow;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::counters::EngineCounters;
@@ -250,22 +252,8 @@ impl Forwarder {
             state.ending().end_session(slot, EndReason::Closed);
             return None;
         };
-        self.cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
+        cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
         Some(ports)
-    }
-
-    /// Stores the template's leaves and sets their common timeout class.
-    fn cache_multicast_egress_ports(
-        &mut self,
-        state: &mut ShardState,
-        slot: SlotId,
-        ports: PortSet,
-        class: TimeoutClassId,
-    ) {
-        let leaves = CachedLeaves { ports, route_generation: state.routes.generation() };
-        leaves.store(&mut state.sessions.cold_mut(slot).tracking_by_direction[Direction::Original]);
-        state.settings().set_service_timeout_class(slot, class);
-        state.settings().update_timeout_class(slot);
     }
 
     /// Creates the template for a new stream, if the policy permits at least one leaf and this node is
@@ -281,7 +269,7 @@ impl Forwarder {
         if ctx.packet.l4_info == L4::LaterFragment {
             return Err(DropReason::FragmentUntracked);
         }
-        if let Some(drop_reason) = self.first_packet_drop_reason(state, ctx) {
+        if let Some(drop_reason) = first_packet_drop_reason(state, ctx) {
             return Err(drop_reason);
         }
         if state
@@ -304,14 +292,13 @@ impl Forwarder {
         let Some((to_zone, decision)) = first_permitted else { return Err(drop_reason) };
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
         state.admission().admit_session(&flow, None)?;
-        let Some(slot) = self.create_session(state, ctx, to_zone, &decision, EgressId::UNRESOLVED, now)
-        else {
+        let Some(slot) = create_session(state, ctx, to_zone, &decision, EgressId::UNRESOLVED, now) else {
             let hit = state.limit_check().table_hit(&flow);
             return Err(state.admission().report_limit_hit(hit));
         };
         state.settings().assign_limit(slot, decision.limit);
         state.sessions.cold_mut(slot).flags |= cold_flags_for_tuple(&ctx.tuple);
-        self.cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
+        cache_multicast_egress_ports(state, slot, ports, decision.timeout_class);
         state.replication.log_new_session(
             &state.sessions,
             &mut state.counters.replication,
@@ -385,7 +372,7 @@ impl Forwarder {
             };
             if requires_ipsec(state, ctx, port) {
                 state.count_drop(DropReason::IpsecRequired);
-            } else if self.exceeds_mtu(ctx, &egress) {
+            } else if ctx.exceeds_mtu(&egress) {
                 self.send_multicast_leaf_fragments(state, frame, ctx, &egress);
             } else if let Some(previous) = last_unfragmented.replace(egress) {
                 self.queue_multicast_copy(state, ctx, &previous);
@@ -425,6 +412,14 @@ impl Forwarder {
             _ => count_forwarded_packet(&mut state.counters, ctx),
         }
     }
+}
+
+/// Stores the template's leaves and sets their common timeout class.
+fn cache_multicast_egress_ports(state: &mut ShardState, slot: SlotId, ports: PortSet, class: TimeoutClassId) {
+    let leaves = CachedLeaves { ports, route_generation: state.routes.generation() };
+    leaves.store(&mut state.sessions.cold_mut(slot).tracking_by_direction[Direction::Original]);
+    state.settings().set_service_timeout_class(slot, class);
+    state.settings().update_timeout_class(slot);
 }
 
 fn set_src_mac(frame: &mut [u8], mac: Mac) {

@@ -73,45 +73,6 @@ impl NatFlowParams {
 }
 
 impl Forwarder {
-    /// Reverses NAT in the parsed headers of a reply or ICMP error, so that the packet matches its session.
-    /// Returns true if the packet belongs to a translated session, and `Err` with a handover if another
-    /// worker has that session.
-    #[inline]
-    pub(in crate::engine) fn undo_nat_for_lookup(
-        &self,
-        state: &ShardState,
-        packet: &mut Packet,
-    ) -> Result<bool, Verdict> {
-        if state.nat.nat_rules().is_none() || matches!(packet.l4_info, L4::IcmpOther { .. }) {
-            return Ok(false);
-        }
-        let nat_tuple = translated_request_tuple(packet);
-        // An ICMP error must be addressed to the sender of the quoted packet.
-        let is_to_sender = !matches!(packet.l4_info, L4::IcmpError(_)) || packet.tuple.dst == nat_tuple.src;
-        if !is_to_sender || !state.nat.may_match_nat_session(&state.routes, &nat_tuple) {
-            return Ok(false);
-        }
-        let Some(SessionLocation { shard, slot }) = state.nat.find_by_nat_tuple(&state.sessions, &nat_tuple)
-        else {
-            return Ok(false);
-        };
-        if shard != state.config.shard_index {
-            return Err(Verdict::Handover(shard));
-        }
-        let original = state.sessions.original_tuple(slot);
-        match &mut packet.l4_info {
-            L4::IcmpError(error) => {
-                error.quoted_tuple = original;
-                packet.tuple.dst = original.src;
-                if packet.tuple.src == nat_tuple.dst {
-                    packet.tuple.src = original.dst;
-                }
-            }
-            _ => packet.tuple = original.reversed(),
-        }
-        Ok(true)
-    }
-
     /// Chooses the source addresses that a new flow may get. A flow that keeps its address but needs a NAT tuple
     /// is mapped to itself.
     #[inline]
@@ -405,6 +366,41 @@ impl Forwarder {
             || self.is_virtual_address_on(port, nat_tuple.src)
             || nat.uses_interface_addresses() && state.routes.has_interface_address(port, nat_tuple.src)
     }
+}
+
+/// Reverses NAT in the parsed headers of a reply or ICMP error, so that the packet matches its session.
+/// Returns true if the packet belongs to a translated session, and `Err` with a handover if another
+/// worker has that session.
+#[inline]
+pub(super) fn undo_nat_for_lookup(state: &ShardState, packet: &mut Packet) -> Result<bool, Verdict> {
+    if state.nat.nat_rules().is_none() || matches!(packet.l4_info, L4::IcmpOther { .. }) {
+        return Ok(false);
+    }
+    let nat_tuple = translated_request_tuple(packet);
+    // An ICMP error must be addressed to the sender of the quoted packet.
+    let is_to_sender = !matches!(packet.l4_info, L4::IcmpError(_)) || packet.tuple.dst == nat_tuple.src;
+    if !is_to_sender || !state.nat.may_match_nat_session(&state.routes, &nat_tuple) {
+        return Ok(false);
+    }
+    let Some(SessionLocation { shard, slot }) = state.nat.find_by_nat_tuple(&state.sessions, &nat_tuple)
+    else {
+        return Ok(false);
+    };
+    if shard != state.config.shard_index {
+        return Err(Verdict::Handover(shard));
+    }
+    let original = state.sessions.original_tuple(slot);
+    match &mut packet.l4_info {
+        L4::IcmpError(error) => {
+            error.quoted_tuple = original;
+            packet.tuple.dst = original.src;
+            if packet.tuple.src == nat_tuple.dst {
+                packet.tuple.src = original.dst;
+            }
+        }
+        _ => packet.tuple = original.reversed(),
+    }
+    Ok(true)
 }
 
 /// Reserves another source port for a flow whose NAT tuple, `taken`, is in use. The source address stays,

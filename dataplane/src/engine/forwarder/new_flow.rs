@@ -76,7 +76,7 @@ impl Forwarder {
         if self.is_virtual_address(ctx.tuple.dst) {
             return Err(Refusal::VirtualAddress);
         }
-        if let Some(reason) = self.first_packet_drop_reason(state, ctx) {
+        if let Some(reason) = first_packet_drop_reason(state, ctx) {
             return self
                 .permit_without_tcp_checks(state, ctx, addressed, now)
                 .or_else(|| self.permit_moved_login(state, ctx, addressed, now))
@@ -193,36 +193,29 @@ impl Forwarder {
         };
         if decision.action == Action::Permit { Ok(decision) } else { Err(Refusal::Denied(decision, target)) }
     }
+}
 
-    /// Returns the drop reason if the packet cannot create a session, whatever the rules permit.
-    pub(in crate::engine) fn first_packet_drop_reason(
-        &self,
-        state: &ShardState,
-        ctx: &PacketContext,
-    ) -> Option<DropReason> {
-        let Some(policy) = &state.policy else { return Some(DropReason::NoPolicy) };
-        match &ctx.packet.l4_info {
-            // The checksum of a fragmented segment cannot be verified here, so it must not create a session.
-            L4::Tcp(_) if ctx.packet.fragmentation != Fragment::Unfragmented => {
-                Some(DropReason::TcpNoSession)
+/// Returns the drop reason if the packet cannot create a session, whatever the rules permit.
+pub(super) fn first_packet_drop_reason(state: &ShardState, ctx: &PacketContext) -> Option<DropReason> {
+    let Some(policy) = &state.policy else { return Some(DropReason::NoPolicy) };
+    match &ctx.packet.l4_info {
+        // The checksum of a fragmented segment cannot be verified here, so it must not create a session.
+        L4::Tcp(_) if ctx.packet.fragmentation != Fragment::Unfragmented => Some(DropReason::TcpNoSession),
+        L4::Tcp(segment) => {
+            let syn = segment.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN;
+            let reset = segment.flags & tcp_flags::RST != 0;
+            let tcp = policy.tcp();
+            let syn_check =
+                if ctx.ingress_port == TUNNEL_PORT { tcp.syn_check_in_tunnel } else { tcp.syn_check };
+            let mid_stream = !syn_check && segment.flags & tcp_flags::ACK != 0 && !reset;
+            if !syn && !mid_stream {
+                return Some(DropReason::TcpNoSession);
             }
-            L4::Tcp(segment) => {
-                let syn =
-                    segment.flags & (tcp_flags::SYN | tcp_flags::ACK | tcp_flags::RST) == tcp_flags::SYN;
-                let reset = segment.flags & tcp_flags::RST != 0;
-                let tcp = policy.tcp();
-                let syn_check =
-                    if ctx.ingress_port == TUNNEL_PORT { tcp.syn_check_in_tunnel } else { tcp.syn_check };
-                let mid_stream = !syn_check && segment.flags & tcp_flags::ACK != 0 && !reset;
-                if !syn && !mid_stream {
-                    return Some(DropReason::TcpNoSession);
-                }
-                let has_early_data = policy.tcp().strict_syn_check && segment.payload_len > 0;
-                has_early_data.then_some(DropReason::TcpEarlyData)
-            }
-            L4::IcmpQuery { is_reply: true } => Some(DropReason::IcmpReplyUnmatched),
-            _ => None,
+            let has_early_data = policy.tcp().strict_syn_check && segment.payload_len > 0;
+            has_early_data.then_some(DropReason::TcpEarlyData)
         }
+        L4::IcmpQuery { is_reply: true } => Some(DropReason::IcmpReplyUnmatched),
+        _ => None,
     }
 }
 

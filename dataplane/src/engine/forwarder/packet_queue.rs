@@ -5,7 +5,8 @@
 //! Each flow is FIFO. Sources are identified by a keyed hash, so a few may share a limit by chance.
 
 use crate::addr::SessionKey;
-use crate::engine::{BATCH_MAX, FrameBuffer, OUTBOX_BUFFER_BYTES};
+use crate::engine::packet_context::PacketContext;
+use crate::engine::{BATCH_MAX, FrameBuffer, OUTBOX_BUFFER_BYTES, ShardState};
 use crate::fragment::FragmentPorts;
 use crate::packet::build::FRAME_LEN_MAX;
 use crate::route::PortId;
@@ -339,6 +340,16 @@ impl<T: Copy> PacketQueue<T> {
         self.entries[usize::from(handle.0)].newer_index = self.free_entry_head;
         self.free_entry_head = handle.0;
     }
+}
+
+/// Hashes the source address. The hash is keyed, so an attacker cannot choose which source to share a
+/// limit with.
+pub(super) fn source_hash(state: &ShardState, ctx: &PacketContext) -> u64 {
+    state.sessions.hash(&SessionKey {
+        low_addr: ctx.packet.tuple.src,
+        high_addr: ctx.packet.tuple.src,
+        ..SessionKey::default()
+    })
 }
 
 #[cfg(test)]

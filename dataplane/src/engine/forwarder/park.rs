@@ -15,7 +15,10 @@
 use crate::addr::{SessionKey, Tuple};
 use crate::drops::DropReason;
 use crate::engine::forwarder::nat::translated_request_tuple;
-use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
+use crate::engine::forwarder::packet_queue::{
+    ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue, source_hash,
+};
+use crate::engine::forwarder::process::count_verdict;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
@@ -111,13 +114,6 @@ impl Forwarder {
             state.policy.as_ref().map_or(0, |p| p.replication().park_timeout_ms(round_trip_us));
     }
 
-    /// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
-    /// node that is not in sync with its peers, or awaits their saved sessions, must not, because it may be missing sessions.
-    pub(in crate::engine) fn may_reject_sessionless(&self, state: &ShardState) -> bool {
-        state.ownership().is_in_sync()
-            && state.cluster_view.as_ref().is_none_or(|view| !view.restart.awaits_saved_sessions)
-    }
-
     /// Parks a packet that is about to be dropped for `reason`, if it may be an early packet. Returns true if
     /// the packet was parked.
     #[cold]
@@ -138,7 +134,7 @@ impl Forwarder {
         if is_opening_packet(ctx) && !may_be_ftp_data {
             return false;
         }
-        let source_hash = self.source_hash(state, ctx);
+        let source_hash = source_hash(state, ctx);
         // Check the per-source limit first, so that a flood does not cost two policy lookups per packet.
         if queue.packets.is_source_at_limit(source_hash) {
             state.counters.queued_packets.park_refused += 1;
@@ -153,7 +149,7 @@ impl Forwarder {
             reason == DropReason::TcpEarlyData
                 || may_be_nat_reply
                 || self.may_be_unreplicated_prefix_reply(state, ctx)
-                || self.may_await_replicated_session(state, policy, ctx)
+                || may_await_replicated_session(state, policy, ctx)
         };
         if !may_be_ftp_data && !state.policy.as_ref().is_some_and(|policy| is_early(policy)) {
             return false;
@@ -195,36 +191,6 @@ impl Forwarder {
             }
         }
         false
-    }
-
-    /// Hashes the source address. The hash is keyed, so an attacker cannot choose which source to share a
-    /// limit with.
-    pub(in crate::engine) fn source_hash(&self, state: &ShardState, ctx: &PacketContext) -> u64 {
-        state.sessions.hash(&SessionKey {
-            low_addr: ctx.packet.tuple.src,
-            high_addr: ctx.packet.tuple.src,
-            ..SessionKey::default()
-        })
-    }
-
-    /// Returns true if the policy permits and replicates sessions for the packet's flow in either direction.
-    fn may_await_replicated_session(&self, state: &ShardState, policy: &Policy, ctx: &PacketContext) -> bool {
-        if state.routes.is_local_address(ctx.packet.tuple.dst) {
-            return false;
-        }
-        let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
-        // An ICMP error travels in the opposite direction to the packet that it quotes.
-        let flow =
-            if matches!(ctx.packet.l4_info, L4::IcmpError(_)) { ctx.tuple.reversed() } else { ctx.tuple };
-        [(ctx.zone, to_zone, flow), (to_zone, ctx.zone, flow.reversed())].iter().any(
-            |(from_zone, to_zone, tuple)| {
-                // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked
-                // needlessly.
-                let decision =
-                    policy.for_existing_sessions().evaluate_with_dnat_flag(*from_zone, *to_zone, tuple, true);
-                decision.action == Action::Permit && decision.is_replicated
-            },
-        )
     }
 
     /// Releases the parked packets of a flow whose session has arrived from a peer.
@@ -344,13 +310,39 @@ impl Forwarder {
         }
         let ctx = match self.classify_frame(state, frame, 0, now) {
             Ok(ctx) => ctx,
-            Err(verdict) => return self.count_verdict(state, verdict),
+            Err(verdict) => return count_verdict(state, verdict),
         };
         let slot = state.sessions.find(&ctx.key, ctx.session_key_hash);
         let verdict = self.process_packet(state, frame, &ctx, slot, now);
         if let Verdict::Drop(reason) = verdict {
             self.recent_drops.record(&ctx, reason, now);
         }
-        self.count_verdict(state, verdict)
+        count_verdict(state, verdict)
     }
+}
+
+/// Returns true if this node may answer a packet that has no session with a reset or an ICMP error. A
+/// node that is not in sync with its peers, or awaits their saved sessions, must not, because it may be missing sessions.
+pub(super) fn may_reject_sessionless(state: &ShardState) -> bool {
+    state.ownership().is_in_sync()
+        && state.cluster_view.as_ref().is_none_or(|view| !view.restart.awaits_saved_sessions)
+}
+
+/// Returns true if the policy permits and replicates sessions for the packet's flow in either direction.
+fn may_await_replicated_session(state: &ShardState, policy: &Policy, ctx: &PacketContext) -> bool {
+    if state.routes.is_local_address(ctx.packet.tuple.dst) {
+        return false;
+    }
+    let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
+    // An ICMP error travels in the opposite direction to the packet that it quotes.
+    let flow = if matches!(ctx.packet.l4_info, L4::IcmpError(_)) { ctx.tuple.reversed() } else { ctx.tuple };
+    [(ctx.zone, to_zone, flow), (to_zone, ctx.zone, flow.reversed())].iter().any(
+        |(from_zone, to_zone, tuple)| {
+            // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked
+            // needlessly.
+            let decision =
+                policy.for_existing_sessions().evaluate_with_dnat_flag(*from_zone, *to_zone, tuple, true);
+            decision.action == Action::Permit && decision.is_replicated
+        },
+    )
 }

@@ -6,6 +6,7 @@ use super::nat::NatFlowParams;
 use super::new_flow::{PermittedFlow, Refusal};
 use super::node_traffic::tunnel_to_node_verdict;
 use super::prefix_nat::{first_packet_tuple, reverse_prefix_translation};
+use super::process::packet_context;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
@@ -41,7 +42,7 @@ impl Forwarder {
         let (ctx, session) = if query.is_source_port_assumed {
             (context_without_session(state, packet, query.ingress, zone), None)
         } else {
-            let ctx: PacketContext = self.packet_context(state, packet, query.ingress, zone, 0).ok()?;
+            let ctx: PacketContext = packet_context(state, packet, query.ingress, zone, 0).ok()?;
             let session = continued_session(state, &ctx, now);
             (ctx, session)
         };

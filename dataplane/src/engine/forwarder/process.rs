@@ -1,6 +1,7 @@
 //! The batch pipeline: parses and hashes all packets, prefetches their sessions, then processes the packets
 //! one by one.
 
+use super::nat::undo_nat_for_lookup;
 use super::node_traffic::tunnel_to_node_verdict;
 use super::prefix_nat::reverse_prefix_translation;
 use crate::addr::{SessionKey, Tuple};
@@ -47,7 +48,7 @@ impl Forwarder {
                 }
                 Err(verdict) => {
                     let verdict = self.answer_if_for_virtual_address(state, frame, verdict, now);
-                    verdicts.push(self.count_verdict(state, verdict));
+                    verdicts.push(count_verdict(state, verdict));
                 }
             }
         }
@@ -56,16 +57,16 @@ impl Forwarder {
         state.sessions.prefetch_cold(&slots[..keys.len()]);
         state.nat.prefetch_nat_tuples(&state.sessions, &slots[..keys.len()]);
         slots.iter().flatten().for_each(|slot| state.ending().merge_fastpath_state(*slot));
-        self.lookup_prefixes_for_new_flows(state, &mut contexts, &slots);
+        lookup_prefixes_for_new_flows(state, &mut contexts, &slots);
         let ids_allocated = state.session_ids_allocated;
         for (ctx, slot) in contexts.iter().zip(slots) {
             let i = usize::from(ctx.batch_index);
-            let slot = self.revalidate_batch_lookup(state, ctx, slot, ids_allocated);
+            let slot = revalidate_batch_lookup(state, ctx, slot, ids_allocated);
             let verdict = self.process_packet(state, &mut frames[i], ctx, slot, now);
             if let Verdict::Drop(reason) = verdict {
                 self.recent_drops.record(ctx, reason, now);
             }
-            verdicts[i] = self.count_verdict(state, verdict);
+            verdicts[i] = count_verdict(state, verdict);
         }
     }
 
@@ -86,38 +87,6 @@ impl Forwarder {
         } else {
             verdict
         }
-    }
-
-    /// Looks up the policy prefixes for all new flows at once, so that these cache misses also overlap.
-    fn lookup_prefixes_for_new_flows(
-        &self,
-        state: &ShardState,
-        contexts: &mut [PacketContext],
-        slots: &[Option<SlotId>],
-    ) {
-        let Some(policy) = &state.policy else { return };
-        let is_new = |(_, slot): &(&mut PacketContext, &Option<SlotId>)| slot.is_none();
-        let mut new_flows: ArrayVec<&mut PacketContext, BATCH_MAX> =
-            contexts.iter_mut().zip(slots).filter(is_new).map(|(ctx, _)| ctx).collect();
-        if new_flows.is_empty() {
-            return;
-        }
-        let tuples: ArrayVec<Tuple, BATCH_MAX> = new_flows.iter().map(|ctx| ctx.tuple).collect();
-        state.nat.prefetch_usual_ports(&tuples);
-        let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
-        policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
-        for (ctx, position) in new_flows.iter_mut().zip(positions) {
-            ctx.policy_prefix_position = Some(position);
-        }
-    }
-
-    pub(in crate::engine) fn count_verdict(&mut self, state: &mut ShardState, verdict: Verdict) -> Verdict {
-        match verdict {
-            Verdict::Drop(reason) => state.counters.drops.increment(reason),
-            Verdict::Handover(_) => state.counters.packets_passed_between_workers += 1,
-            _ => {}
-        }
-        verdict
     }
 
     /// Parses a frame, reverses NAT and computes the session key. Returns `Err` with the verdict if the frame
@@ -168,63 +137,7 @@ impl Forwarder {
             state.reporter().push_event(event);
             return Err(Verdict::Consumed);
         }
-        self.packet_context(state, packet, ingress_port, zone, batch_index)
-    }
-
-    /// Reverses NAT and computes the session key. Returns `Err` with the verdict if the packet belongs to
-    /// another shard, or cannot have a session.
-    #[inline(always)]
-    pub(super) fn packet_context(
-        &self,
-        state: &ShardState,
-        mut packet: Packet,
-        ingress_port: PortId,
-        zone: ZoneId,
-        batch_index: u8,
-    ) -> Result<PacketContext, Verdict> {
-        let is_prefix_translated = reverse_prefix_translation(state, &mut packet);
-        let is_nat_undone = self.undo_nat_for_lookup(state, &mut packet)?;
-        let tuple = match &packet.l4_info {
-            L4::IcmpError(error) => error.quoted_tuple,
-            L4::IcmpOther { .. } => return Err(Verdict::Drop(DropReason::IcmpErrorUnmatched)),
-            _ => packet.tuple,
-        };
-        let (key, is_low_to_high) = tuple.key_and_forward_flag();
-        let session_key_hash = state.sessions.hash(&key);
-        let shard = shard_for_flow_hash(session_key_hash, state.config.shard_count);
-        if shard != state.config.shard_index {
-            return Err(Verdict::Handover(shard));
-        }
-        Ok(PacketContext {
-            packet,
-            tuple,
-            key,
-            is_low_to_high,
-            session_key_hash,
-            ingress_port,
-            zone,
-            policy_prefix_position: None,
-            batch_index,
-            is_nat_undone,
-            is_prefix_translated,
-        })
-    }
-
-    /// Revalidates a lookup from the start of the batch. An earlier packet in the batch may have freed or
-    /// reused the slot, or created the session.
-    #[inline]
-    fn revalidate_batch_lookup(
-        &self,
-        state: &ShardState,
-        ctx: &PacketContext,
-        slot: Option<SlotId>,
-        ids_allocated_before: u64,
-    ) -> Option<SlotId> {
-        match slot {
-            Some(s) if state.sessions.hot(s).matches_key(&ctx.key) => Some(s),
-            None if state.session_ids_allocated == ids_allocated_before => None,
-            _ => state.sessions.find(&ctx.key, ctx.session_key_hash),
-        }
+        packet_context(state, packet, ingress_port, zone, batch_index)
     }
 
     pub(in crate::engine) fn process_packet<F: Frame>(
@@ -257,5 +170,90 @@ impl Forwarder {
             Some(s) => self.process_session_packet(state, frame, ctx, s, now),
             None => self.process_first_packet(state, frame, ctx, None, now),
         }
+    }
+}
+
+/// Looks up the policy prefixes for all new flows at once, so that these cache misses also overlap.
+fn lookup_prefixes_for_new_flows(
+    state: &ShardState,
+    contexts: &mut [PacketContext],
+    slots: &[Option<SlotId>],
+) {
+    let Some(policy) = &state.policy else { return };
+    let is_new = |(_, slot): &(&mut PacketContext, &Option<SlotId>)| slot.is_none();
+    let mut new_flows: ArrayVec<&mut PacketContext, BATCH_MAX> =
+        contexts.iter_mut().zip(slots).filter(is_new).map(|(ctx, _)| ctx).collect();
+    if new_flows.is_empty() {
+        return;
+    }
+    let tuples: ArrayVec<Tuple, BATCH_MAX> = new_flows.iter().map(|ctx| ctx.tuple).collect();
+    state.nat.prefetch_usual_ports(&tuples);
+    let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
+    policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
+    for (ctx, position) in new_flows.iter_mut().zip(positions) {
+        ctx.policy_prefix_position = Some(position);
+    }
+}
+
+pub(super) fn count_verdict(state: &mut ShardState, verdict: Verdict) -> Verdict {
+    match verdict {
+        Verdict::Drop(reason) => state.counters.drops.increment(reason),
+        Verdict::Handover(_) => state.counters.packets_passed_between_workers += 1,
+        _ => {}
+    }
+    verdict
+}
+
+/// Reverses NAT and computes the session key. Returns `Err` with the verdict if the packet belongs to
+/// another shard, or cannot have a session.
+#[inline(always)]
+pub(super) fn packet_context(
+    state: &ShardState,
+    mut packet: Packet,
+    ingress_port: PortId,
+    zone: ZoneId,
+    batch_index: u8,
+) -> Result<PacketContext, Verdict> {
+    let is_prefix_translated = reverse_prefix_translation(state, &mut packet);
+    let is_nat_undone = undo_nat_for_lookup(state, &mut packet)?;
+    let tuple = match &packet.l4_info {
+        L4::IcmpError(error) => error.quoted_tuple,
+        L4::IcmpOther { .. } => return Err(Verdict::Drop(DropReason::IcmpErrorUnmatched)),
+        _ => packet.tuple,
+    };
+    let (key, is_low_to_high) = tuple.key_and_forward_flag();
+    let session_key_hash = state.sessions.hash(&key);
+    let shard = shard_for_flow_hash(session_key_hash, state.config.shard_count);
+    if shard != state.config.shard_index {
+        return Err(Verdict::Handover(shard));
+    }
+    Ok(PacketContext {
+        packet,
+        tuple,
+        key,
+        is_low_to_high,
+        session_key_hash,
+        ingress_port,
+        zone,
+        policy_prefix_position: None,
+        batch_index,
+        is_nat_undone,
+        is_prefix_translated,
+    })
+}
+
+/// Revalidates a lookup from the start of the batch. An earlier packet in the batch may have freed or
+/// reused the slot, or created the session.
+#[inline]
+fn revalidate_batch_lookup(
+    state: &ShardState,
+    ctx: &PacketContext,
+    slot: Option<SlotId>,
+    ids_allocated_before: u64,
+) -> Option<SlotId> {
+    match slot {
+        Some(s) if state.sessions.hot(s).matches_key(&ctx.key) => Some(s),
+        None if state.session_ids_allocated == ids_allocated_before => None,
+        _ => state.sessions.find(&ctx.key, ctx.session_key_hash),
     }
 }

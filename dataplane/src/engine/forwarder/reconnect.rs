@@ -1,6 +1,7 @@
 //! Replaces the session of an established connection whose two endpoints have lost it, and reconnect with the
 //! same ports.
 
+use crate::engine::forwarder::setup::create_session;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::reconnect::RememberedSyn;
 use crate::engine::{Forwarder, ShardState};
@@ -41,8 +42,7 @@ impl Forwarder {
             zone,
             ..*syn_ack
         };
-        let Some(slot) = self.create_session(state, &ctx, to_zone, &decision, EgressId::UNRESOLVED, now)
-        else {
+        let Some(slot) = create_session(state, &ctx, to_zone, &decision, EgressId::UNRESOLVED, now) else {
             reservation.iter().for_each(|it| state.nat.cancel_nat_reservation(it));
             return None;
         };

@@ -5,6 +5,8 @@
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::ageing::{QueuedReset, ResetStep, RoutedReset};
+use crate::engine::forwarder::egress::generated_packet_egress;
+use crate::engine::forwarder::park::may_reject_sessionless;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::{Forwarder, Frame, SessionFilter, ShardState, Verdict};
@@ -42,8 +44,8 @@ impl Forwarder {
             return Verdict::Consumed;
         }
         if reason == DropReason::TcpNoSession
-            && self.may_reject_sessionless(state)
-            && self.policy_requires_reset(state, ctx)
+            && may_reject_sessionless(state)
+            && policy_requires_reset(state, ctx)
         {
             self.send_reset_or_unreachable(state, frame.data(), ctx, now);
             if let Err(Some(await_verdict)) = self.send_reset_to_receiver(state, ctx, now) {
@@ -67,7 +69,7 @@ impl Forwarder {
         let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
         let policy_sends_resets =
             state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
-        if is_midstream && policy_sends_resets && self.may_reject_sessionless(state) {
+        if is_midstream && policy_sends_resets && may_reject_sessionless(state) {
             self.send_reset_or_unreachable(state, data, ctx, now);
         }
         Verdict::Drop(DropReason::NatMismatch)
@@ -88,38 +90,6 @@ impl Forwarder {
         }
     }
 
-    /// Returns true if the policy requires resets for a TCP connection without a session, through either
-    /// `tcp_rst` on a rule that would permit it or a `reject` rule. Checks both directions, because either
-    /// endpoint may be the initiator, but a `reject` in the reverse direction counts only if the packet's own
-    /// direction is denied. Returns false for a RST, a fragment, and a packet that is for this node or has no
-    /// route.
-    fn policy_requires_reset(&self, state: &ShardState, ctx: &PacketContext) -> bool {
-        let L4::Tcp(segment) = &ctx.packet.l4_info else { return false };
-        let Some(policy) = state.policy.as_ref().filter(|p| p.tcp().replies_to_sessionless_packets) else {
-            return false;
-        };
-        let is_resettable =
-            segment.flags & tcp_flags::RST == 0 && ctx.packet.fragmentation == Fragment::Unfragmented;
-        if !is_resettable || state.routes.is_local_address(ctx.tuple.dst) {
-            return false;
-        }
-        let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
-        // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
-        let forward_decision =
-            policy.evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated());
-        let reverse_decision =
-            || policy.evaluate_with_dnat_flag(to_zone, ctx.zone, &ctx.tuple.reversed(), true);
-        let permits_with_rst =
-            |decision: &PolicyDecision| decision.action == Action::Permit && decision.tcp_rst;
-        match forward_decision.action {
-            Action::Reject => true,
-            Action::Permit => forward_decision.tcp_rst || permits_with_rst(&reverse_decision()),
-            Action::Deny => Some(reverse_decision()).is_some_and(|reverse_decision| {
-                permits_with_rst(&reverse_decision) || reverse_decision.action == Action::Reject
-            }),
-        }
-    }
-
     /// Sends a reset to the receiver of a dropped segment, on behalf of the segment's sender. Does nothing
     /// unless the segment has ACK without SYN, that is, belongs to an established connection. Returns
     /// `Err(None)` if there is no route, and `Err(Some(verdict))` if the next hop must be resolved first.
@@ -134,7 +104,7 @@ impl Forwarder {
             return Ok(());
         }
         let route: RouteResolution = ctx.best_route(&state.routes);
-        let egress: Egress = self.generated_packet_egress(state, route)?;
+        let egress: Egress = generated_packet_egress(state, route)?;
         let Some(mut tuple) = self.predict_nat_tuple(state, ctx, &egress, now) else { return Ok(()) };
         if let Some(nat) = state.nat.nat_rules().filter(|_| !ctx.packet.is_v4) {
             tuple.src =
@@ -174,7 +144,7 @@ impl Forwarder {
                 return;
             }
         } else if action == Action::Reject && is_open_connection(state, slot) {
-            let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return };
+            let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return };
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
         let claim = state.evaluator().denial_claim(slot);
@@ -207,35 +177,9 @@ impl Forwarder {
         if self.outbox.free_packet_slots() < Direction::BOTH.len() {
             return false;
         }
-        let Some(resets) = self.resets_for_both_endpoints(state, slot, trigger) else { return false };
+        let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return false };
         resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
         true
-    }
-
-    /// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next
-    /// hop is being resolved and the caller should retry later. Once the sweep has deferred the resets, the
-    /// next call skips any endpoint that is still unresolved.
-    fn resets_for_both_endpoints(
-        &mut self,
-        state: &mut ShardState,
-        slot: SlotId,
-        trigger: RevocationTrigger,
-    ) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
-        state.sessions.unoffload(slot);
-        let resets =
-            state.router().resets(slot).map(|it| (it, self.generated_packet_egress(state, it.route)));
-        if resets.iter().any(|(_, route)| matches!(route, Err(Some(_))))
-            && state.sessions.cold_lines(slot).flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
-        {
-            if trigger == RevocationTrigger::Sweep {
-                state.sessions.cold_mut(slot).flags |= cold_flag::REJECT_AWAITING_NEIGHBOUR;
-            }
-            return None;
-        }
-        let routed = resets.into_iter().filter_map(|(reset, egress)| {
-            Some((reset.segment, egress.ok().filter(|egress| egress.zone == Some(reset.zone))?))
-        });
-        Some(routed.collect())
     }
 
     /// Fills the rest of the outbox with resets for sessions that have ended.
@@ -265,7 +209,7 @@ impl Forwarder {
             let hop = NextHop { port: Some(port), gateway: Some(next_hop), weight: 1, mtu: None };
             route = state.routes.resolve_hop(&hop, segment.tuple.dst);
         }
-        let egress: Egress = match self.generated_packet_egress(state, route) {
+        let egress: Egress = match generated_packet_egress(state, route) {
             Ok(egress) if egress.zone == Some(zone) => egress,
             Err(Some(_)) if state.reset_queue.defer(entry, state.clock) => return,
             _ => {
@@ -297,6 +241,60 @@ impl Forwarder {
             state.counters.resets_sent += 1;
         }
     }
+}
+
+/// Returns true if the policy requires resets for a TCP connection without a session, through either
+/// `tcp_rst` on a rule that would permit it or a `reject` rule. Checks both directions, because either
+/// endpoint may be the initiator, but a `reject` in the reverse direction counts only if the packet's own
+/// direction is denied. Returns false for a RST, a fragment, and a packet that is for this node or has no
+/// route.
+fn policy_requires_reset(state: &ShardState, ctx: &PacketContext) -> bool {
+    let L4::Tcp(segment) = &ctx.packet.l4_info else { return false };
+    let Some(policy) = state.policy.as_ref().filter(|p| p.tcp().replies_to_sessionless_packets) else {
+        return false;
+    };
+    let is_resettable =
+        segment.flags & tcp_flags::RST == 0 && ctx.packet.fragmentation == Fragment::Unfragmented;
+    if !is_resettable || state.routes.is_local_address(ctx.tuple.dst) {
+        return false;
+    }
+    let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
+    // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
+    let forward_decision =
+        policy.evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated());
+    let reverse_decision = || policy.evaluate_with_dnat_flag(to_zone, ctx.zone, &ctx.tuple.reversed(), true);
+    let permits_with_rst = |decision: &PolicyDecision| decision.action == Action::Permit && decision.tcp_rst;
+    match forward_decision.action {
+        Action::Reject => true,
+        Action::Permit => forward_decision.tcp_rst || permits_with_rst(&reverse_decision()),
+        Action::Deny => Some(reverse_decision()).is_some_and(|reverse_decision| {
+            permits_with_rst(&reverse_decision) || reverse_decision.action == Action::Reject
+        }),
+    }
+}
+
+/// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next
+/// hop is being resolved and the caller should retry later. Once the sweep has deferred the resets, the
+/// next call skips any endpoint that is still unresolved.
+fn resets_for_both_endpoints(
+    state: &mut ShardState,
+    slot: SlotId,
+    trigger: RevocationTrigger,
+) -> Option<ArrayVec<(TcpReset, Egress), 2>> {
+    state.sessions.unoffload(slot);
+    let resets = state.router().resets(slot).map(|it| (it, generated_packet_egress(state, it.route)));
+    if resets.iter().any(|(_, route)| matches!(route, Err(Some(_))))
+        && state.sessions.cold_lines(slot).flags & cold_flag::REJECT_AWAITING_NEIGHBOUR == 0
+    {
+        if trigger == RevocationTrigger::Sweep {
+            state.sessions.cold_mut(slot).flags |= cold_flag::REJECT_AWAITING_NEIGHBOUR;
+        }
+        return None;
+    }
+    let routed = resets.into_iter().filter_map(|(reset, egress)| {
+        Some((reset.segment, egress.ok().filter(|egress| egress.zone == Some(reset.zone))?))
+    });
+    Some(routed.collect())
 }
 
 fn is_open_connection(state: &ShardState, slot: SlotId) -> bool {

@@ -42,7 +42,7 @@ impl Forwarder {
             }
             apply_prefix_translation(state, frame, ctx, slot, direction);
         }
-        if self.exceeds_mtu(ctx, egress) {
+        if ctx.exceeds_mtu(egress) {
             let verdict = self.send_fragments(state, frame.data(), &ctx.packet, egress);
             if verdict != Verdict::Consumed {
                 return verdict;
@@ -50,7 +50,7 @@ impl Forwarder {
         }
         state.counters.forwarded_packets += 1;
         state.counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
-        if self.exceeds_mtu(ctx, egress) { Verdict::Consumed } else { Verdict::Transmit(egress.port) }
+        if ctx.exceeds_mtu(egress) { Verdict::Consumed } else { Verdict::Transmit(egress.port) }
     }
 
     /// Fragments an IPv4 packet that is already rewritten for egress, and queues the fragments in the outbox
@@ -72,11 +72,6 @@ impl Forwarder {
         }
         while self.outbox.push_fragment(egress.port, |out| fragments.write_next(out)) {}
         Verdict::Consumed
-    }
-
-    #[inline]
-    pub(in crate::engine) fn exceeds_mtu(&self, ctx: &PacketContext, egress: &Egress) -> bool {
-        u32::from(ctx.packet.ip_len()) > egress.mtu
     }
 
     /// Drops a packet that exceeds the egress MTU and must not be fragmented, and sends an ICMP error (RFC

@@ -68,7 +68,7 @@ impl Forwarder {
         if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return verdict;
         }
-        if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
+        if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
             return self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
         }
 

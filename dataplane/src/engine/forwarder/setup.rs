@@ -7,6 +7,7 @@ use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::forwarder::ipsec::new_flow_requires_ipsec;
 use crate::engine::forwarder::nat::NatFlowParams;
 use crate::engine::forwarder::new_flow::{FirstPacketEgress, PermittedFlow, Refusal};
+use crate::engine::forwarder::park::may_reject_sessionless;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
@@ -147,7 +148,7 @@ impl Forwarder {
         if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return Err(verdict);
         }
-        if self.exceeds_mtu(ctx, &egress) && ctx.packet.dont_fragment {
+        if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
             return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
         }
         state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
@@ -218,7 +219,7 @@ impl Forwarder {
             state.ending().end_session(old, EndReason::Superseded);
             id
         });
-        let Some(slot) = self.create_session(state, ctx, to_zone, &decision, egress_id, now) else {
+        let Some(slot) = create_session(state, ctx, to_zone, &decision, egress_id, now) else {
             nat_reservation
                 .into_iter()
                 .for_each(|reservation| state.nat.cancel_nat_reservation(&reservation));
@@ -271,8 +272,7 @@ impl Forwarder {
     ) -> Verdict {
         let (FirstPacketEgress { to_zone, out_port }, reason) =
             (target, Refusal::Denied(decision, target).drop_reason());
-        if decision.action == Action::Reject && (is_opening_packet(ctx) || self.may_reject_sessionless(state))
-        {
+        if decision.action == Action::Reject && (is_opening_packet(ctx) || may_reject_sessionless(state)) {
             self.reject_first_packet(state, data, ctx, now);
         }
         self.count_rule_hit(&decision, now);
@@ -299,63 +299,62 @@ impl Forwarder {
         }
         Verdict::Drop(reason)
     }
+}
 
-    /// Creates a session, or returns `None` if the table is full. The caller must assign its NAT tuple, if it
-    /// has one, and then its limit.
-    pub(in crate::engine) fn create_session(
-        &mut self,
-        state: &mut ShardState,
-        ctx: &PacketContext,
-        to_zone: ZoneId,
-        decision: &PolicyDecision,
-        egress_id: EgressId,
-        now: Now,
-    ) -> Option<SlotId> {
-        let slot = state.sessions.insert(&ctx.key, ctx.session_key_hash).ok()?;
-        let serial = state.session_ids_allocated * u64::from(state.config.shard_count)
-            + u64::from(state.config.shard_index);
-        state.session_ids_allocated += 1;
-        state.counters.sessions_created += 1;
-        let mut cold = ColdLines {
-            policy_revision: state.evaluator().policy_revision(),
-            rule: decision.rule.unwrap_or_default(),
-            application: decision.application,
-            id_origin_node: state.config.node_id,
-            id_incarnation: state.config.incarnation,
-            id_counter: SessionId::counter_from_uptime_and_serial(now, serial),
-            created_ms: now.0,
-            ..ColdLines::default()
-        };
-        cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
-        cold.set_local_flag(local_flag::SERVER_IS_PEER, state.is_connection_to_peer(&ctx.tuple));
-        let session_state = match &ctx.packet.l4_info {
-            L4::Tcp(segment) => init_tcp_tracking(&mut state.counters, &mut cold, segment, now),
-            _ => State::OneWay,
-        };
-        let (stamp, generation) = (state.activation.stamp, state.routing.egress_generation);
-        state.routing.usage.add_host(ctx.tuple.src);
-        state.routing.usage.add_host(ctx.tuple.dst);
-        state.routing.usage.add_egress(egress_id);
-        let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, session_state, cold);
-        hot.ingress_zones = [ctx.zone, to_zone];
-        hot.last_seen_ms = now.wrapping_ms_u32();
-        hot.egress_ids = [egress_id.0, EgressId::UNRESOLVED.0];
-        hot.egress_route_generation = generation;
-        hot.policy_stamp = stamp;
-        state.sessions.set_rule_logging_enabled(slot, decision.should_log);
-        state.settings().set_replicated(slot, decision.is_replicated);
-        state.alg.set_ftp_control(
-            &mut state.sessions,
-            &state.nat,
-            &state.routes,
-            &mut state.counters.alg,
-            slot,
-            decision.is_ftp_control,
-        );
-        state.settings().set_service_timeout_class(slot, decision.timeout_class);
-        state.settings().update_timeout_class(slot);
-        Some(slot)
-    }
+/// Creates a session, or returns `None` if the table is full. The caller must assign its NAT tuple, if it
+/// has one, and then its limit.
+pub(super) fn create_session(
+    state: &mut ShardState,
+    ctx: &PacketContext,
+    to_zone: ZoneId,
+    decision: &PolicyDecision,
+    egress_id: EgressId,
+    now: Now,
+) -> Option<SlotId> {
+    let slot = state.sessions.insert(&ctx.key, ctx.session_key_hash).ok()?;
+    let serial = state.session_ids_allocated * u64::from(state.config.shard_count)
+        + u64::from(state.config.shard_index);
+    state.session_ids_allocated += 1;
+    state.counters.sessions_created += 1;
+    let mut cold = ColdLines {
+        policy_revision: state.evaluator().policy_revision(),
+        rule: decision.rule.unwrap_or_default(),
+        application: decision.application,
+        id_origin_node: state.config.node_id,
+        id_incarnation: state.config.incarnation,
+        id_counter: SessionId::counter_from_uptime_and_serial(now, serial),
+        created_ms: now.0,
+        ..ColdLines::default()
+    };
+    cold.set_local_flag(local_flag::TCP_UNCHECKED, decision.skips_tcp_checks);
+    cold.set_local_flag(local_flag::SERVER_IS_PEER, state.is_connection_to_peer(&ctx.tuple));
+    let session_state = match &ctx.packet.l4_info {
+        L4::Tcp(segment) => init_tcp_tracking(&mut state.counters, &mut cold, segment, now),
+        _ => State::OneWay,
+    };
+    let (stamp, generation) = (state.activation.stamp, state.routing.egress_generation);
+    state.routing.usage.add_host(ctx.tuple.src);
+    state.routing.usage.add_host(ctx.tuple.dst);
+    state.routing.usage.add_egress(egress_id);
+    let hot = state.sessions.init_slot(slot, ctx.is_low_to_high, session_state, cold);
+    hot.ingress_zones = [ctx.zone, to_zone];
+    hot.last_seen_ms = now.wrapping_ms_u32();
+    hot.egress_ids = [egress_id.0, EgressId::UNRESOLVED.0];
+    hot.egress_route_generation = generation;
+    hot.policy_stamp = stamp;
+    state.sessions.set_rule_logging_enabled(slot, decision.should_log);
+    state.settings().set_replicated(slot, decision.is_replicated);
+    state.alg.set_ftp_control(
+        &mut state.sessions,
+        &state.nat,
+        &state.routes,
+        &mut state.counters.alg,
+        slot,
+        decision.is_ftp_control,
+    );
+    state.settings().set_service_timeout_class(slot, decision.timeout_class);
+    state.settings().update_timeout_class(slot);
+    Some(slot)
 }
 
 /// Initializes TCP tracking from the first segment, and returns the session state. The segment is a SYN,

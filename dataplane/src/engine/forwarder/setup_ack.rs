@@ -14,7 +14,9 @@
 use super::gateway::is_relayed_from_other_zone;
 use crate::addr::{SessionKey, proto};
 use crate::drops::DropReason;
-use crate::engine::forwarder::packet_queue::{ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue};
+use crate::engine::forwarder::packet_queue::{
+    ExceededQueueLimit, IncomingPacket, PacketHandle, PacketQueue, source_hash,
+};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{AckWatermarks, Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::route::{PortId, TUNNEL_PORT};
@@ -149,7 +151,7 @@ impl Forwarder {
             state.clock,
         )?;
         let settings = *state.policy.as_ref()?.replication();
-        let source_hash = self.source_hash(state, ctx);
+        let source_hash = source_hash(state, ctx);
         let session_id = state.sessions.cold_lines(slot).id();
         let queue = self.setup_ack_queue.as_mut()?;
         if queue.has_required_acks(required_ack, log_seq) {
@@ -171,7 +173,7 @@ impl Forwarder {
             return Some(Verdict::Consumed);
         }
         state.counters.queued_packets.setup_not_held += 1;
-        self.should_end_unacknowledged_session(state, slot, &tag).then(|| {
+        should_end_unacknowledged_session(state, slot, &tag).then(|| {
             uncount_first_packet(state, slot);
             state.ending().end_session(slot, EndReason::UnacknowledgedByPeer);
             Verdict::Drop(DropReason::SetupUnacknowledged)
@@ -187,7 +189,7 @@ impl Forwarder {
         frame: &F,
         ctx: &PacketContext,
     ) -> Option<Verdict> {
-        let source_hash = self.source_hash(state, ctx);
+        let source_hash = source_hash(state, ctx);
         let queue = self.setup_ack_queue.as_mut()?;
         let first = queue.packets.oldest_in_flow(&ctx.key, ctx.session_key_hash)?;
         let (deadline, tag) = (
@@ -267,7 +269,7 @@ impl Forwarder {
         state.counters.queued_packets.setup_timeouts += u64::from(timed_out);
         if let Some(slot) = session_slot
             && timed_out
-            && self.should_end_unacknowledged_session(state, slot, &held)
+            && should_end_unacknowledged_session(state, slot, &held)
         {
             state.ending().end_session(slot, EndReason::UnacknowledgedByPeer);
             session_slot = None;
@@ -297,24 +299,19 @@ impl Forwarder {
         }
         true
     }
+}
 
-    /// Returns true if a session that peers did not acknowledge in time must be ended: `setup_ack_on_timeout`
-    /// says to drop or the VPN gateway needs the session, the slot still holds that session,
-    /// and no other node has reported the session.
-    fn should_end_unacknowledged_session(
-        &self,
-        state: &ShardState,
-        slot: SlotId,
-        held: &HeldPacketMetadata,
-    ) -> bool {
-        let drops_on_timeout = |policy: &std::sync::Arc<tidegate_rules::Policy>| {
-            policy.replication().setup_ack_on_timeout == SetupAckTimeoutAction::Drop
-        };
-        (state.policy.as_ref().is_some_and(drops_on_timeout) || is_relayed_from_other_zone(state, slot))
-            && state.sessions.cold_lines(slot).id() == held.session_id
-            && held.required_ack != SetupAck::None
-            && !state.sessions.is_shared_with_peer(slot)
-    }
+/// Returns true if a session that peers did not acknowledge in time must be ended: `setup_ack_on_timeout`
+/// says to drop or the VPN gateway needs the session, the slot still holds that session,
+/// and no other node has reported the session.
+fn should_end_unacknowledged_session(state: &ShardState, slot: SlotId, held: &HeldPacketMetadata) -> bool {
+    let drops_on_timeout = |policy: &std::sync::Arc<tidegate_rules::Policy>| {
+        policy.replication().setup_ack_on_timeout == SetupAckTimeoutAction::Drop
+    };
+    (state.policy.as_ref().is_some_and(drops_on_timeout) || is_relayed_from_other_zone(state, slot))
+        && state.sessions.cold_lines(slot).id() == held.session_id
+        && held.required_ack != SetupAck::None
+        && !state.sessions.is_shared_with_peer(slot)
 }
 
 /// Resets the counters of a new session whose first packet is not forwarded now. A held packet counts when it is

@@ -4,6 +4,7 @@
 //! larger packet to the engine. Such a packet is always dropped, and never creates or changes a session.
 
 use crate::drops::DropReason;
+use crate::engine::forwarder::process::packet_context;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::{Forwarder, ShardState, Verdict};
 
@@ -44,7 +45,7 @@ impl Forwarder {
         let Some(zone) = state.routes.host_zone_by_port_id(port, packet.tuple.src) else {
             return Verdict::Drop(DropReason::NoZone);
         };
-        let ctx: PacketContext = match self.packet_context(state, packet, port, zone, 0) {
+        let ctx: PacketContext = match packet_context(state, packet, port, zone, 0) {
             Ok(ctx) => ctx,
             Err(verdict) => return verdict,
         };

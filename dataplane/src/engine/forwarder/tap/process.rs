@@ -8,6 +8,7 @@ use super::buffer::{PacketDisposition, PacketObservation, TappedPacketMetadata};
 use super::instance::PacketTap;
 use crate::addr::Tuple;
 use crate::drops::DropReason;
+use crate::engine::forwarder::process::count_verdict;
 use crate::engine::forwarder::recent_drops::PolicyDenial;
 use crate::engine::inspect::filter::SessionlessPacket;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
@@ -136,7 +137,7 @@ impl Forwarder {
             {
                 PacketDisposition::Consumed
             }
-            _ => return self.count_verdict(state, verdict),
+            _ => return count_verdict(state, verdict),
         };
         let received_frame = std::mem::take(&mut taps.received_frame);
         let mut matched =
@@ -158,7 +159,7 @@ impl Forwarder {
             taps.record(&matched, port, egress_disposition, frame.data());
         }
         taps.record_generated_packets(&matched, &mut self.outbox, outbox_len, copy_count, frame);
-        self.count_verdict(state, verdict)
+        count_verdict(state, verdict)
     }
 
     /// Processes a valid packet that belongs to this worker, and determines which taps match it.

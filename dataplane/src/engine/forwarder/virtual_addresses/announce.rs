@@ -156,7 +156,7 @@ impl Forwarder {
             self.virtual_addresses.active_groups.record_address_probe_sent(progress.group, now);
         }
         if !self.virtual_addresses.active_groups.is_sharing(progress.group, now)
-            || self.poll_link_change(state, progress, configured)
+            || poll_link_change(state, progress, configured)
         {
             progress.invitation_walk = None;
         } else {
@@ -185,7 +185,7 @@ impl Forwarder {
             };
         }
         let is_exclusive = active_groups.is_exclusively_active();
-        let has_link_changed = self.poll_link_change(state, progress, configured);
+        let has_link_changed = poll_link_change(state, progress, configured);
         let recall_number: u32 = active_groups.shared_hosts(progress.group).load().recall_number;
         let must_recall: bool = std::mem::replace(&mut progress.recall_number, recall_number)
             != recall_number
@@ -230,30 +230,6 @@ impl Forwarder {
             progress.next_router_advert_at = Now(now.0
                 + if is_initial { INITIAL_ROUTER_ADVERT_INTERVAL_MS } else { ROUTER_ADVERT_INTERVAL_MS });
         }
-    }
-
-    /// Returns true if hosts or switches may have to relearn the way to this node: one of the group's interfaces
-    /// has gained carrier or a new MAC address, or a bond has changed its active members. Any bond counts, because
-    /// VLANs and bridges can lie between a bond and an interface. Updates the link state saved in `progress`.
-    fn poll_link_change(
-        &self,
-        state: &ShardState,
-        progress: &mut AnnouncementProgress,
-        configured: &VirtualAddresses,
-    ) -> bool {
-        if progress.route_generation == state.routes.generation() {
-            return false;
-        }
-        progress.route_generation = state.routes.generation();
-        let mac_if_up = |port: PortId| state.routes.port(port).filter(|it| it.up).map(|it| (port, it.mac));
-        let ports =
-            configured.addresses.iter().filter(|entry| entry.group == progress.group).map(|entry| entry.port);
-        let up_ports: Vec<(PortId, Mac)> = ports.filter_map(mac_if_up).collect();
-        let has_link_changed = up_ports.iter().any(|port| !progress.up_ports.contains(port))
-            || progress.active_bond_members != state.routes.active_bond_members;
-        progress.active_bond_members.clone_from(&state.routes.active_bond_members);
-        progress.up_ports = up_ports;
-        has_link_changed
     }
 
     /// Sends ARP or neighbour discovery probes to detect another active node. Probes only the group's first
@@ -379,4 +355,27 @@ impl Forwarder {
         state.counters.virtual_address_announcements += u64::from(sent);
         true
     }
+}
+
+/// Returns true if hosts or switches may have to relearn the way to this node: one of the group's interfaces
+/// has gained carrier or a new MAC address, or a bond has changed its active members. Any bond counts, because
+/// VLANs and bridges can lie between a bond and an interface. Updates the link state saved in `progress`.
+fn poll_link_change(
+    state: &ShardState,
+    progress: &mut AnnouncementProgress,
+    configured: &VirtualAddresses,
+) -> bool {
+    if progress.route_generation == state.routes.generation() {
+        return false;
+    }
+    progress.route_generation = state.routes.generation();
+    let mac_if_up = |port: PortId| state.routes.port(port).filter(|it| it.up).map(|it| (port, it.mac));
+    let ports =
+        configured.addresses.iter().filter(|entry| entry.group == progress.group).map(|entry| entry.port);
+    let up_ports: Vec<(PortId, Mac)> = ports.filter_map(mac_if_up).collect();
+    let has_link_changed = up_ports.iter().any(|port| !progress.up_ports.contains(port))
+        || progress.active_bond_members != state.routes.active_bond_members;
+    progress.active_bond_members.clone_from(&state.routes.active_bond_members);
+    progress.up_ports = up_ports;
+    has_link_changed
 }
