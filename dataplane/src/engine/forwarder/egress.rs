@@ -81,7 +81,7 @@ impl Forwarder {
             (DropReason::PortDown, _) if !is_ingress_up => None,
             // Likewise, send no error if there are virtual addresses, because another node is expected to
             // take over.
-            (DropReason::PortDown, _) if self.has_virtual_addresses() => None,
+            (DropReason::PortDown, _) if self.virtual_addresses.has_virtual_addresses() => None,
             (DropReason::RouteRefused, Some(Route::Blackhole)) | (DropReason::IpsecRequired, _) => None,
             (DropReason::RouteRefused, Some(Route::Prohibit)) => Some(IcmpErrorKind::AdminProhibited),
             (DropReason::RouteRefused, Some(Route::Unreachable)) if ctx.packet.is_v4 => {

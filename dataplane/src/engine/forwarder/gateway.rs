@@ -69,12 +69,12 @@ impl Forwarder {
         let (binding, tuple) = (self.gateway_binding?, &packet.tuple);
         let is_gateway_port = binding.has_port(tuple.dst_port) && tuple.protocol == proto::UDP;
         if !(is_gateway_port || is_too_big_for_wireguard(packet, binding))
-            || !self.is_group_address(binding.group, tuple.dst)
+            || !self.virtual_addresses.is_group_address(binding.group, tuple.dst)
             || state.policy.as_ref().is_some_and(|policy| gateway_yields_address(policy, tuple.dst))
         {
             return None;
         }
-        Some(match self.is_active_for_group(binding.group, now) {
+        Some(match self.virtual_addresses.is_active_for_group(binding.group, now) {
             _ if state.policy.as_ref().is_some_and(|policy| policy.is_blocked(tuple.src)) => {
                 Verdict::Drop(DropReason::Blocked)
             }
@@ -101,7 +101,8 @@ impl Forwarder {
             return Verdict::Drop(DropReason::Ipv4Malformed);
         };
         let may_send = |binding: GatewayListenConfig| {
-            self.is_group_address(binding.group, src) && self.is_active_for_group(binding.group, now)
+            self.virtual_addresses.is_group_address(binding.group, src)
+                && self.virtual_addresses.is_active_for_group(binding.group, now)
         };
         if !self.gateway_binding.is_some_and(may_send) {
             return Verdict::Drop(DropReason::VirtualAddress);

@@ -320,29 +320,34 @@ impl Forwarder {
                 .interface_address_towards(key, out_port, next_hop)
                 .filter(|address| state.nat.is_local_snat_address(&state.routes, *address))
         };
-        self.virtual_snat_address(
-            out_port,
-            |address| may_share(address) && is_in_next_hop_subnet(address),
-            now,
-        )
-        .or_else(|| self.virtual_snat_address(out_port, may_share, now))
-        .map(|first| {
-            // After a failover, this node has the addresses of several groups, and peers know the host by one of them.
-            let flow =
-                Tuple { src: key.src, src_port: key.ports[0], protocol: key.protocol, ..Tuple::default() };
-            let is_known = |address: Addr| state.nat.usual_port(&flow, address).is_some();
-            let is_better = |other: Addr| {
-                other != first
-                    && is_known(other)
-                    && !is_known(first)
-                    && may_share(other)
-                    && self.is_active_for_address(other, now)
-                    && is_in_next_hop_subnet(other) == is_in_next_hop_subnet(first)
-            };
-            self.virtual_snat_address(out_port, is_better, now).unwrap_or(first)
-        })
-        .or_else(local_address)
-        .ok_or(DropReason::NatNoAddress)
+        self.virtual_addresses
+            .virtual_snat_address(
+                out_port,
+                |address| may_share(address) && is_in_next_hop_subnet(address),
+                now,
+            )
+            .or_else(|| self.virtual_addresses.virtual_snat_address(out_port, may_share, now))
+            .map(|first| {
+                // After a failover, this node has the addresses of several groups, and peers know the host by one of them.
+                let flow = Tuple {
+                    src: key.src,
+                    src_port: key.ports[0],
+                    protocol: key.protocol,
+                    ..Tuple::default()
+                };
+                let is_known = |address: Addr| state.nat.usual_port(&flow, address).is_some();
+                let is_better = |other: Addr| {
+                    other != first
+                        && is_known(other)
+                        && !is_known(first)
+                        && may_share(other)
+                        && self.virtual_addresses.is_active_for_address(other, now)
+                        && is_in_next_hop_subnet(other) == is_in_next_hop_subnet(first)
+                };
+                self.virtual_addresses.virtual_snat_address(out_port, is_better, now).unwrap_or(first)
+            })
+            .or_else(local_address)
+            .ok_or(DropReason::NatNoAddress)
     }
 
     /// Returns true if the session's public source address is still valid on `port`, the egress interface: it
@@ -363,7 +368,7 @@ impl Forwarder {
         nat_tuple.src == state.sessions.original_tuple(slot).src
             || nat.is_pool_address(nat_tuple.src)
             || nat.is_static_public_address(nat_tuple.src)
-            || self.is_virtual_address_on(port, nat_tuple.src)
+            || self.virtual_addresses.is_virtual_address_on(port, nat_tuple.src)
             || nat.uses_interface_addresses() && state.routes.has_interface_address(port, nat_tuple.src)
     }
 }

@@ -39,10 +39,11 @@ impl Forwarder {
                     continue;
                 }
                 drop_reason = DropReason::NatPortsExhausted;
-                let takes_held: bool =
-                    range.is_active_address && (may_displace || self.is_exclusively_active());
-                let repeats_search: bool =
-                    may_displace && hit.is_none() && (!takes_held || self.is_exclusively_active());
+                let takes_held: bool = range.is_active_address
+                    && (may_displace || self.virtual_addresses.is_exclusively_active());
+                let repeats_search: bool = may_displace
+                    && hit.is_none()
+                    && (!takes_held || self.virtual_addresses.is_exclusively_active());
                 let free =
                     if repeats_search { None } else { self.search_nat_port(state, ctx, &range, takes_held) };
                 let found = free.or_else(|| {
@@ -83,12 +84,13 @@ impl Forwarder {
         address: Addr,
         now: Now,
     ) -> Option<PortRange> {
-        let is_active_address: bool = self.is_active_for_address(address, now);
+        let is_active_address: bool = self.virtual_addresses.is_active_for_address(address, now);
         let available =
             |is_exclusive| state.nat.available_nat_ports(state.cluster_view.as_deref(), is_exclusive);
         // An active node that has no share yet risks a collision rather than refuse every flow.
-        let ports: PortBlocks = available(is_active_address && !self.is_address_borrowed_by_peer(address))
-            .or_else(|| available(is_active_address))?;
+        let ports: PortBlocks =
+            available(is_active_address && !self.virtual_addresses.is_address_borrowed_by_peer(address))
+                .or_else(|| available(is_active_address))?;
         let Tuple { dst, dst_port, .. } = ctx.packet.tuple;
         Some(PortRange {
             nat_tuple: Tuple { src: address, src_port: 0, ..ctx.tuple },
@@ -176,8 +178,8 @@ impl Forwarder {
 
     /// Returns false if a member that this node cannot reach may be giving its ports to other hosts.
     fn may_use_foreign_ports(&self, state: &ShardState) -> bool {
-        self.has_virtual_addresses()
-            || self.is_exclusively_active()
+        self.virtual_addresses.has_virtual_addresses()
+            || self.virtual_addresses.is_exclusively_active()
             || state.cluster_view.as_ref().is_none_or(|view| !view.has_unreachable_members)
     }
 

@@ -73,7 +73,7 @@ impl Forwarder {
         if ctx.is_nat_undone || state.nat.is_snat_address(&state.routes, ctx.tuple.dst) {
             return Err(Refusal::NatAddress);
         }
-        if self.is_virtual_address(ctx.tuple.dst) {
+        if self.virtual_addresses.is_virtual_address(ctx.tuple.dst) {
             return Err(Refusal::VirtualAddress);
         }
         if let Some(reason) = first_packet_drop_reason(state, ctx) {

@@ -108,7 +108,7 @@ impl Forwarder {
         let mut addresses =
             state.routing.virtual_addresses.addresses.iter().filter(|it| it.port == port).peekable();
         addresses.peek().is_some()
-            && !self.are_hosts_shared_on(port)
-            && addresses.all(|it| self.is_active_for_group(it.group, state.clock))
+            && !self.virtual_addresses.are_hosts_shared_on(port)
+            && addresses.all(|it| self.virtual_addresses.is_active_for_group(it.group, state.clock))
     }
 }

@@ -81,7 +81,8 @@ impl Forwarder {
         verdict: Verdict,
         now: Now,
     ) -> Verdict {
-        let may_be_for_virtual_address = matches!(verdict, Verdict::Drop(_)) && self.has_virtual_addresses();
+        let may_be_for_virtual_address =
+            matches!(verdict, Verdict::Drop(_)) && self.virtual_addresses.has_virtual_addresses();
         if may_be_for_virtual_address {
             self.handle_on_link_control_message(state, frame, verdict, now)
         } else {
@@ -107,7 +108,10 @@ impl Forwarder {
             return Err(Verdict::Drop(DropReason::NoZone));
         };
         let data = frame.data();
-        if data.len() >= 6 && data[..6] != info.mac.0 && !self.accept_virtual_mac(frame, info.mac, now) {
+        if data.len() >= 6
+            && data[..6] != info.mac.0
+            && !self.virtual_addresses.accept_virtual_mac(frame, info.mac, now)
+        {
             return Err(self.forward_multicast(state, frame, batch_index, now));
         }
         let data = frame.data();

@@ -188,7 +188,9 @@ impl Forwarder {
         while self.outbox.free_packet_slots() > 0
             && let Some(entry) = state.reset_queue.pop(state.clock)
         {
-            if entry.is_confirmed || self.is_exclusively_active() && self.is_active_for_all_groups(state) {
+            if entry.is_confirmed
+                || self.virtual_addresses.is_exclusively_active() && self.is_active_for_all_groups(state)
+            {
                 self.send_or_defer_reset(state, entry);
             }
         }
@@ -197,7 +199,10 @@ impl Forwarder {
     pub(super) fn is_active_for_all_groups(&self, state: &ShardState) -> bool {
         state.policy().is_some_and(|policy| {
             !policy.groups().is_empty()
-                && policy.groups().iter().all(|group| self.is_active_for_group(group.id, state.clock))
+                && policy
+                    .groups()
+                    .iter()
+                    .all(|group| self.virtual_addresses.is_active_for_group(group.id, state.clock))
         })
     }
 

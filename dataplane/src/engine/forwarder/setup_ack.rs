@@ -109,7 +109,7 @@ impl Forwarder {
             protocol => protocol == proto::TCP && policy.tcp().syn_check,
         };
         if self.is_active_for_all_groups(state)
-            && !self.are_hosts_shared_on(egress_port)
+            && !self.virtual_addresses.are_hosts_shared_on(egress_port)
             && self.is_reply_sent_to_active_node(state, slot, egress_port)
         {
             return false;
@@ -123,10 +123,10 @@ impl Forwarder {
     /// Returns true if the session's replies are addressed to this node, provided that it is active for all groups.
     /// Otherwise, a router may return them through a standby.
     fn is_reply_sent_to_active_node(&self, state: &ShardState, slot: SlotId, egress_port: PortId) -> bool {
-        self.has_virtual_address_on(egress_port)
+        self.virtual_addresses.has_virtual_address_on(egress_port)
             || egress_port == TUNNEL_PORT
             || state.nat.public_source(&state.sessions, slot, Direction::Original).is_some_and(|address| {
-                self.is_virtual_address(address) || state.routes.is_local_address(address)
+                self.virtual_addresses.is_virtual_address(address) || state.routes.is_local_address(address)
             })
     }
 

@@ -47,7 +47,7 @@ impl Forwarder {
         self.unreachable_ports.end_unused_sessions(state);
         if elapsed_ms > 0 {
             state.reset_queue.is_node_active = self.is_active_for_all_groups(state);
-            if !state.reset_queue.is_node_active || self.are_hosts_shared() {
+            if !state.reset_queue.is_node_active || self.virtual_addresses.are_hosts_shared() {
                 state.reset_queue.last_standby_at = now;
             }
         }

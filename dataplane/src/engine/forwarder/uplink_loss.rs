@@ -188,15 +188,17 @@ impl Forwarder {
     fn carries(&self, state: &ShardState, slot: SlotId, trigger: RevocationTrigger) -> bool {
         let has_last_packet: bool = trigger == RevocationTrigger::Packet
             || state.replication.was_last_packet_local(&state.sessions, slot);
-        if has_last_packet && self.is_sharing_standby(state.clock) {
+        if has_last_packet && self.virtual_addresses.is_sharing_standby(state.clock) {
             return true;
         }
         let is_inbound: bool =
             matches!(state.sessions.uplink_entry(slot).uplink(), SessionUplink::Inbound { .. });
         let outgoing: Direction = Direction::from_is_reply(is_inbound);
         let public_source: Option<Addr> = state.nat.public_source(&state.sessions, slot, outgoing);
-        if let Some(address) = public_source.filter(|address| self.is_virtual_address(*address)) {
-            return self.is_active_for_address(address, state.clock);
+        if let Some(address) =
+            public_source.filter(|address| self.virtual_addresses.is_virtual_address(*address))
+        {
+            return self.virtual_addresses.is_active_for_address(address, state.clock);
         }
         // The session's packets arrive at the virtual addresses in its zones, if there are any.
         let zones: [Option<ZoneId>; 2] = state.sessions.hot(slot).ingress_zones.map(Some);
@@ -206,7 +208,7 @@ impl Forwarder {
             .addresses
             .iter()
             .filter(|entry| state.routes.port(entry.port).is_some_and(|port| zones.contains(&port.zone)))
-            .map(|entry| self.is_active_for_group(entry.group, state.clock));
+            .map(|entry| self.virtual_addresses.is_active_for_group(entry.group, state.clock));
         let first: Option<bool> = is_active_for_gateways.next();
         match first {
             Some(is_active) if is_active_for_gateways.all(|other| other == is_active) => is_active,

@@ -298,7 +298,7 @@ impl Forwarder {
             return true;
         }
         for &gateway in gateways {
-            if !self.is_virtual_address_on(entry.port, gateway) {
+            if !self.virtual_addresses.is_virtual_address_on(entry.port, gateway) {
                 let mac: Option<Mac> = self.virtual_addresses.gateway_mac(state, entry.group, entry.port);
                 let is_sent = self
                     .outbox

@@ -98,6 +98,80 @@ impl VirtualAddressState {
     fn is_active(&self, entry: &VirtualAddress, now: Now) -> bool {
         self.active_groups.activation_number(entry.group, now).is_some()
     }
+
+    /// Returns an IPv4 virtual address on the interface `port` that `may_share` allows for source NAT.
+    /// Prefers an address for which this node is active, so that replies arrive here.
+    pub(in crate::engine) fn virtual_snat_address(
+        &self,
+        port: PortId,
+        may_share: impl Fn(Addr) -> bool,
+        now: Now,
+    ) -> Option<Addr> {
+        let entries = self.configured.addresses.iter();
+        let mut candidates =
+            entries.filter(|entry| entry.port == port && entry.address.is_v4() && may_share(entry.address));
+        let active = candidates.clone().find(|entry| self.is_active(entry, now));
+        active.or_else(|| candidates.next()).map(|entry| entry.address)
+    }
+
+    /// Returns true if this node is currently the active node for `address`.
+    pub(in crate::engine) fn is_active_for_address(&self, address: Addr, now: Now) -> bool {
+        let mut entries = self.entries_for_address(address);
+        entries.any(|(_, entry)| self.is_active(&entry, now))
+    }
+
+    /// Returns true if a live peer is active solely for groups without an address on the interface of `address`.
+    /// That peer has no public address of its own there, so it translates its hosts to this one. A sharing standby may use
+    /// any address.
+    pub(in crate::engine) fn is_address_borrowed_by_peer(&self, address: Addr) -> bool {
+        let VirtualAddressState { active_groups, ports_by_group, .. } = self;
+        let groups_of_peers = || {
+            ports_by_group
+                .iter()
+                .filter_map(|(group, ports)| Some((active_groups.active_peer(*group)?, *ports)))
+        };
+        let has_address_on = |peer: u16, port: PortId| {
+            groups_of_peers().any(|(node, ports)| node == peer && ports.contains(port))
+        };
+        self.are_hosts_shared()
+            || groups_of_peers().any(|(peer, ports)| {
+                let mut entries = self.entries_for_address(address);
+                entries.any(|(_, entry)| !ports.contains(entry.port) && !has_address_on(peer, entry.port))
+            })
+    }
+
+    /// Returns true if no other node can be active for this node's groups.
+    pub(in crate::engine) fn is_exclusively_active(&self) -> bool {
+        self.active_groups.is_exclusively_active()
+    }
+
+    pub(in crate::engine) fn is_virtual_address(&self, address: Addr) -> bool {
+        self.entries_for_address(address).next().is_some()
+    }
+
+    /// Returns true if `address` is a virtual address on the interface `port`.
+    pub(in crate::engine) fn is_virtual_address_on(&self, port: PortId, address: Addr) -> bool {
+        self.find_on_port(port, address).is_some()
+    }
+
+    pub(in crate::engine) fn has_virtual_address_on(&self, port: PortId) -> bool {
+        self.ports_by_group.values().any(|ports| ports.contains(port))
+    }
+
+    /// Returns true if `address` is a virtual address of `group`.
+    pub(in crate::engine) fn is_group_address(&self, group: GroupId, address: Addr) -> bool {
+        self.entries_for_address(address).any(|(_, entry)| entry.group == group)
+    }
+
+    /// Returns true if this node is currently the active node for `group`.
+    pub(in crate::engine) fn is_active_for_group(&self, group: GroupId, now: Now) -> bool {
+        self.active_groups.activation_number(group, now).is_some()
+    }
+
+    #[inline]
+    pub(in crate::engine) fn has_virtual_addresses(&self) -> bool {
+        !self.sorted_index.is_empty()
+    }
 }
 
 impl Forwarder {
@@ -139,80 +213,11 @@ impl Forwarder {
         previous
     }
 
-    /// Returns an IPv4 virtual address on the interface `port` that `may_share` allows for source NAT.
-    /// Prefers an address for which this node is active, so that replies arrive here.
-    pub(in crate::engine) fn virtual_snat_address(
-        &self,
-        port: PortId,
-        may_share: impl Fn(Addr) -> bool,
-        now: Now,
-    ) -> Option<Addr> {
-        let entries = self.virtual_addresses.configured.addresses.iter();
-        let mut candidates =
-            entries.filter(|entry| entry.port == port && entry.address.is_v4() && may_share(entry.address));
-        let active = candidates.clone().find(|entry| self.virtual_addresses.is_active(entry, now));
-        active.or_else(|| candidates.next()).map(|entry| entry.address)
-    }
-
-    /// Returns true if this node is currently the active node for `address`.
-    pub(in crate::engine) fn is_active_for_address(&self, address: Addr, now: Now) -> bool {
-        let mut entries = self.virtual_addresses.entries_for_address(address);
-        entries.any(|(_, entry)| self.virtual_addresses.is_active(&entry, now))
-    }
-
-    /// Returns true if a live peer is active solely for groups without an address on the interface of `address`.
-    /// That peer has no public address of its own there, so it translates its hosts to this one. A sharing standby may use
-    /// any address.
-    pub(in crate::engine) fn is_address_borrowed_by_peer(&self, address: Addr) -> bool {
-        let VirtualAddressState { active_groups, ports_by_group, .. } = &self.virtual_addresses;
-        let groups_of_peers = || {
-            ports_by_group
-                .iter()
-                .filter_map(|(group, ports)| Some((active_groups.active_peer(*group)?, *ports)))
-        };
-        let has_address_on = |peer: u16, port: PortId| {
-            groups_of_peers().any(|(node, ports)| node == peer && ports.contains(port))
-        };
-        self.are_hosts_shared()
-            || groups_of_peers().any(|(peer, ports)| {
-                let mut entries = self.virtual_addresses.entries_for_address(address);
-                entries.any(|(_, entry)| !ports.contains(entry.port) && !has_address_on(peer, entry.port))
-            })
-    }
-
-    /// Returns true if no other node can be active for this node's groups.
-    pub(in crate::engine) fn is_exclusively_active(&self) -> bool {
-        self.virtual_addresses.active_groups.is_exclusively_active()
-    }
-
-    pub(in crate::engine) fn is_virtual_address(&self, address: Addr) -> bool {
-        self.virtual_addresses.entries_for_address(address).next().is_some()
-    }
-
-    /// Returns true if `address` is a virtual address on the interface `port`.
-    pub(in crate::engine) fn is_virtual_address_on(&self, port: PortId, address: Addr) -> bool {
-        self.virtual_addresses.find_on_port(port, address).is_some()
-    }
-
-    pub(in crate::engine) fn has_virtual_address_on(&self, port: PortId) -> bool {
-        self.virtual_addresses.ports_by_group.values().any(|ports| ports.contains(port))
-    }
-
-    /// Returns true if `address` is a virtual address of `group`.
-    pub(in crate::engine) fn is_group_address(&self, group: GroupId, address: Addr) -> bool {
-        self.virtual_addresses.entries_for_address(address).any(|(_, entry)| entry.group == group)
-    }
-
-    /// Returns true if this node is currently the active node for `group`.
-    pub(in crate::engine) fn is_active_for_group(&self, group: GroupId, now: Now) -> bool {
-        self.virtual_addresses.active_groups.activation_number(group, now).is_some()
-    }
-
     /// Returns true if the packet is a ping that the active node of a virtual address answers.
     pub(in crate::engine) fn is_virtual_address_ping(&self, state: &ShardState, ctx: &PacketContext) -> bool {
         ctx.packet.l4_info == L4::IcmpQuery { is_reply: false }
             && ctx.packet.fragmentation == Fragment::Unfragmented
-            && self.is_virtual_address(ctx.tuple.dst)
+            && self.virtual_addresses.is_virtual_address(ctx.tuple.dst)
             && is_ping_allowed_from(state, Some(ctx.zone), ctx.tuple.src)
     }
 
@@ -227,7 +232,7 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         (self.is_virtual_address_ping(state, ctx)
-            && (self.is_active_for_address(ctx.tuple.dst, now)
+            && (self.virtual_addresses.is_active_for_address(ctx.tuple.dst, now)
                 || self.virtual_addresses.stands_in_on(ctx.ingress_port)))
         .then(|| answer_ping(&mut state.counters, frame, usize::from(ctx.packet.l4_offset)))
         .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
@@ -257,7 +262,7 @@ impl Forwarder {
                 self.handle_address_claim(state, frame, address, mac, false, now).or_else(|| {
                     // Gateways answer the requests that accompany an announcement.
                     let recipient = OnLinkControlMessage::reply_recipient(frame.data())?;
-                    self.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
+                    self.virtual_addresses.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
                 })
             }
             Some(OnLinkControlMessage::AddressRequest { target, requester }) => {
@@ -274,11 +279,6 @@ impl Forwarder {
             }
         };
         verdict.unwrap_or(drop_verdict)
-    }
-
-    #[inline]
-    pub(in crate::engine) fn has_virtual_addresses(&self) -> bool {
-        !self.virtual_addresses.sorted_index.is_empty()
     }
 
     fn answer_address_resolution(

@@ -49,27 +49,25 @@ impl VirtualAddressState {
     pub(super) fn stands_in_on(&self, port: PortId) -> bool {
         self.balancing_group(port).is_some_and(|group| self.active_groups.active_peer(group).is_some())
     }
-}
 
-impl Forwarder {
     /// Returns true if any standby shares hosts, so that an active node does not see all traffic.
     #[inline]
     pub(in crate::engine) fn are_hosts_shared(&self) -> bool {
-        let VirtualAddressState { configured, active_groups, .. } = &self.virtual_addresses;
+        let VirtualAddressState { configured, active_groups, .. } = self;
         configured.balanced_ports.values().any(|group| active_groups.shared_hosts(*group).is_shared())
     }
 
     pub(in crate::engine) fn are_hosts_shared_on(&self, port: PortId) -> bool {
-        self.virtual_addresses
-            .balancing_group(port)
-            .is_some_and(|group| self.virtual_addresses.is_shared(group, port))
+        self.balancing_group(port).is_some_and(|group| self.is_shared(group, port))
     }
 
     pub(in crate::engine) fn is_sharing_standby(&self, now: Now) -> bool {
-        let VirtualAddressState { configured, active_groups, .. } = &self.virtual_addresses;
+        let VirtualAddressState { configured, active_groups, .. } = self;
         configured.balanced_ports.values().any(|group| active_groups.is_sharing(*group, now))
     }
+}
 
+impl Forwarder {
     /// Returns a verdict unless the message also needs the handling of a group without `balance`.
     pub(super) fn handle_for_sharing(
         &mut self,

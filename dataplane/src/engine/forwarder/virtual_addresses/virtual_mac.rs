@@ -28,9 +28,7 @@ impl VirtualAddressState {
     pub(super) fn gateway_mac(&self, state: &ShardState, group: GroupId, port: PortId) -> Option<Mac> {
         state.routes.port(port).map(|info| self.usable_virtual_mac(group, port).unwrap_or(info.mac))
     }
-}
 
-impl Forwarder {
     /// Readdresses a frame for an active group's virtual MAC address to `own_mac`, and returns true if it did. The BPF
     /// programs normally do this, but a takeover does not wait for their map.
     #[inline]
@@ -40,7 +38,7 @@ impl Forwarder {
         own_mac: Mac,
         now: Now,
     ) -> bool {
-        let is_accepted: bool = self.virtual_addresses.configured.virtual_macs.iter().any(|it| {
+        let is_accepted: bool = self.configured.virtual_macs.iter().any(|it| {
             it.port == frame.port()
                 && frame.data().starts_with(&it.mac.0)
                 && self.is_active_for_group(it.group, now)
@@ -50,7 +48,9 @@ impl Forwarder {
         }
         is_accepted
     }
+}
 
+impl Forwarder {
     /// Sends the due frames from the group's addresses, while the outbox has more than `reserved_slots` free.
     pub(super) fn update_switches(
         &mut self,
