@@ -1,4 +1,4 @@
-//! Packet processing, using the per-shard state in [`ShardState`](super::ShardState).
+//! Packet processing, using the per-shard state in [`ShardState`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -74,10 +74,12 @@ use crate::engine::forwarder::reevaluate::RuleHits;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
-use crate::engine::{EngineConfig, EngineError, PacketOutbox, SynCookieSecret};
+use crate::engine::{EngineConfig, EngineError, PacketOutbox, ShardState, SynCookieSecret};
 use crate::fragment::FragmentCache;
+use crate::group::{ActiveGroups, VirtualAddresses};
+use std::sync::Arc;
 
-/// Decides the verdict for each packet, using the per-shard state in [`ShardState`](super::ShardState).
+/// Decides the verdict for each packet, using the per-shard state in [`ShardState`].
 ///
 /// Call [`Forwarder::process_batch`] for each batch of frames. Call [`Forwarder::sweep`] after each batch, and
 /// every few milliseconds while idle. After either call, transmit the generated packets in
@@ -117,6 +119,29 @@ impl Forwarder {
     /// a peer cannot forward without them.
     pub fn set_ports_down_on_peers(&mut self, down_by_node: Vec<(u16, crate::route::PortSet)>) {
         self.peer_ports.down_by_node = down_by_node;
+    }
+
+    /// Sets the shared state from which the engine reads the groups for which this node is active. Call this
+    /// before the first packet.
+    pub fn set_shared_active_groups(&mut self, active_groups: Arc<ActiveGroups>) {
+        self.virtual_addresses.active_groups = active_groups;
+    }
+
+    /// Sets the bytes with which this node's uplink probes end. The kernel never sees replies to a virtual address.
+    pub fn set_probe_mark(&mut self, mark: [u8; 8]) {
+        self.virtual_addresses.probe_mark = Some(mark);
+    }
+
+    /// Installs the virtual addresses of the active policy, and returns the previous set.
+    ///
+    /// The addresses of changed groups are announced again, and removed routers are withdrawn.
+    pub fn set_virtual_addresses(
+        &mut self,
+        state: &mut ShardState,
+        addresses: Arc<VirtualAddresses>,
+    ) -> Arc<VirtualAddresses> {
+        state.routing.virtual_addresses = Arc::clone(&addresses);
+        self.virtual_addresses.configure(&mut state.on_link(), &mut self.outbox, addresses)
     }
 
     pub(in crate::engine) fn new(config: &EngineConfig) -> Result<Forwarder, EngineError> {

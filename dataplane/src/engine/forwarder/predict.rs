@@ -78,7 +78,9 @@ impl Predictor<'_> {
         let permitted: PermittedFlow =
             match forwarder.decide_new_flow(state, ctx, received.dst, now, |step| self.steps.push(step)) {
                 Ok(permitted) => permitted,
-                Err(_) if forwarder.is_virtual_address_ping(state, ctx) => {
+                Err(_)
+                    if forwarder.virtual_addresses.is_virtual_address_ping(state.policy.as_deref(), ctx) =>
+                {
                     return Ok(FlowOutcome::AnsweredPing);
                 }
                 Err(refusal) => {

@@ -84,7 +84,13 @@ impl Forwarder {
         let may_be_for_virtual_address =
             matches!(verdict, Verdict::Drop(_)) && self.virtual_addresses.has_virtual_addresses();
         if may_be_for_virtual_address {
-            self.handle_on_link_control_message(state, frame, verdict, now)
+            self.virtual_addresses.handle_on_link_control_message(
+                &mut state.on_link(),
+                &mut self.outbox,
+                frame,
+                verdict,
+                now,
+            )
         } else {
             verdict
         }
@@ -129,7 +135,11 @@ impl Forwarder {
         if let Some(fragment) = packet.fragmentation.info() {
             packet.tuple = self.resolve_fragment_tuple(state, frame, &packet, &fragment, zone, now)?;
         }
-        if let Some(verdict) = self.relay_to_active_node(state, frame, &packet, now) {
+        if let Some(verdict) =
+            self.virtual_addresses.relay_to_active_node(&state.routes, frame, &packet, || {
+                self.needs_active_node(state, &packet, now)
+            })
+        {
             return Err(verdict);
         }
         if let Some(verdict) = self.gateway_ingress_verdict(state, &packet, now) {
@@ -142,6 +152,19 @@ impl Forwarder {
             return Err(Verdict::Consumed);
         }
         packet_context(state, packet, ingress_port, zone, batch_index)
+    }
+
+    /// Returns true if the packet is for a virtual service or the VPN gateway, which a standby cannot serve.
+    fn needs_active_node(&self, state: &ShardState, packet: &Packet, now: Now) -> bool {
+        let request: Tuple = match &packet.l4_info {
+            L4::IcmpError(error) => error.quoted_tuple.reversed(),
+            _ => packet.tuple,
+        };
+        state.policy().is_some_and(|policy| {
+            policy.virtual_service_for(&request).is_some()
+                || self.gateway_ingress_verdict(state, packet, now)
+                    == Some(Verdict::Drop(DropReason::VirtualAddress))
+        })
     }
 
     pub(in crate::engine) fn process_packet<F: Frame>(

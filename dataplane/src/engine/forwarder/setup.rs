@@ -123,9 +123,19 @@ impl Forwarder {
         let permitted: PermittedFlow = match self.decide_new_flow(state, ctx, addressed, now, |_| {}) {
             Ok(permitted) => permitted,
             Err(refusal) => {
-                return Err(self.answer_virtual_address_ping(state, frame, ctx, now).unwrap_or_else(|| {
-                    self.refuse_first_packet(state, frame, ctx, refusal, replaced_session_slot.is_none(), now)
-                }));
+                return Err(self
+                    .virtual_addresses
+                    .answer_virtual_address_ping(&mut state.on_link(), frame, ctx, now)
+                    .unwrap_or_else(|| {
+                        self.refuse_first_packet(
+                            state,
+                            frame,
+                            ctx,
+                            refusal,
+                            replaced_session_slot.is_none(),
+                            now,
+                        )
+                    }));
             }
         };
         let nat_params: NatFlowParams = NatFlowParams::new(&permitted, replaced_session_slot);

@@ -25,8 +25,8 @@ impl Forwarder {
         state.maintain_alg(now);
         state.admission().end_displaced_nat_sessions();
         state.nat.expire_nat_quarantine(&mut state.sessions, state.cluster_view.as_deref(), state.clock);
-        self.announce_addresses(state, now);
-        self.send_due_invitations(state, now);
+        self.virtual_addresses.announce_addresses(&mut state.on_link(), &mut self.outbox, now);
+        self.virtual_addresses.send_due_invitations(&mut state.on_link(), &mut self.outbox, now);
         if state.replication.is_enabled() {
             state.replication.advance_relay_scan(
                 &state.sessions,

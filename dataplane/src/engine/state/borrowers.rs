@@ -108,6 +108,16 @@ borrower! {
 }
 
 borrower! {
+    /// What the code for virtual addresses may use. It excludes the sessions (`forwarder::virtual_addresses`).
+    pub(in crate::engine) struct OnLink {
+        writes { counters: EngineCounters, events: EventQueue }
+        reads { routes: RouteSnapshot, policy: Option<Arc<Policy>>, config: EngineConfig }
+        copies { clock: Now }
+    }
+    fn on_link() on ShardState
+}
+
+borrower! {
     /// Updates a session's timeout class, limit counts and flags (`settings`).
     pub(in crate::engine) struct SessionSettings {
         writes {

@@ -1,6 +1,7 @@
 //! Queue of events for the control plane. The queue is bounded and drops events when full, so the dataplane
 //! never blocks on it.
 
+use crate::engine::state::counters::EngineCounters;
 use crate::engine::{EngineEvent, ShardState};
 
 /// Capacity of the event queue. Further events are dropped and counted. The size covers one worker iteration:
@@ -12,7 +13,7 @@ pub(in crate::engine) const RESERVED_NON_SESSION_EVENTS: usize = 128;
 /// Events that the worker has not collected yet.
 pub(in crate::engine) struct EventQueue {
     /// Preallocated for [`EVENT_QUEUE_CAPACITY`] entries, and never grows beyond that.
-    pub(super) events: Vec<EngineEvent>,
+    events: Vec<EngineEvent>,
     /// Session and flow events dropped since the last call to `take_events`.
     pub(super) dropped_session_events: u64,
     /// True while an operator is watching sessions, so that events are reported regardless of the rules'
@@ -27,6 +28,28 @@ impl Default for EventQueue {
             dropped_session_events: 0,
             has_session_watcher: false,
         }
+    }
+}
+
+impl EventQueue {
+    pub(in crate::engine) fn push(&mut self, counters: &mut EngineCounters, event: EngineEvent) {
+        self.push_within(EVENT_QUEUE_CAPACITY, counters, event);
+    }
+
+    /// Queues the event and returns true, unless the queue already has `limit` events.
+    pub(super) fn push_within(
+        &mut self,
+        limit: usize,
+        counters: &mut EngineCounters,
+        event: EngineEvent,
+    ) -> bool {
+        let has_capacity: bool = self.events.len() < limit;
+        if has_capacity {
+            self.events.push(event);
+        } else {
+            counters.events_dropped += 1;
+        }
+        has_capacity
     }
 }
 

@@ -158,25 +158,15 @@ impl Reporter<'_> {
     }
 
     pub(in crate::engine) fn push_event(&mut self, event: EngineEvent) {
-        self.push_event_with_limit(EVENT_QUEUE_CAPACITY, event);
+        self.events.push(self.counters, event);
     }
 
     /// Queues a session or flow event. These events can be numerous, so they may not use the reserved
     /// entries.
     pub(in crate::engine) fn push_session_event(&mut self, event: EngineEvent) {
-        let was_queued =
-            self.push_event_with_limit(EVENT_QUEUE_CAPACITY - RESERVED_NON_SESSION_EVENTS, event);
+        let limit: usize = EVENT_QUEUE_CAPACITY - RESERVED_NON_SESSION_EVENTS;
+        let was_queued = self.events.push_within(limit, self.counters, event);
         self.events.dropped_session_events += u64::from(!was_queued);
-    }
-
-    fn push_event_with_limit(&mut self, limit: usize, event: EngineEvent) -> bool {
-        let has_capacity = self.events.events.len() < limit;
-        if has_capacity {
-            self.events.events.push(event);
-        } else {
-            self.counters.events_dropped += 1;
-        }
-        has_capacity
     }
 }
 

@@ -5,7 +5,8 @@ use super::sharing::InvitationWalk;
 use super::virtual_mac::SwitchUpdates;
 use super::{ROUTER_LIFETIME_S, VirtualAddressState, is_up, write_router_advert};
 use crate::addr::Mac;
-use crate::engine::{Forwarder, ShardState};
+use crate::engine::PacketOutbox;
+use crate::engine::state::borrowers::OnLink;
 use crate::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
 use crate::packet::build::{self, GratuitousArpKind};
 use crate::route::PortId;
@@ -123,56 +124,60 @@ pub(super) fn rebuild_announcement_progress(
     groups.into_iter().map(progress_for_group).collect()
 }
 
-impl Forwarder {
+impl VirtualAddressState {
     /// Sends the announcements that are due. Runs at most once per millisecond, and only on the first worker.
-    pub(in crate::engine) fn announce_addresses(&mut self, state: &mut ShardState, now: Now) {
-        let VirtualAddressState { announcements, announcements_checked_at: checked_at, .. } =
-            &mut self.virtual_addresses;
-        if announcements.is_empty() || state.config.shard_index != 0 || *checked_at == now {
+    pub(in crate::engine) fn announce_addresses(
+        &mut self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
+        now: Now,
+    ) {
+        let VirtualAddressState { announcements, announcements_checked_at: checked_at, .. } = self;
+        if announcements.is_empty() || link.config.shard_index != 0 || *checked_at == now {
             return;
         }
         let last_checked_at: Now = std::mem::replace(checked_at, now);
         let mut announcements = std::mem::take(announcements);
-        let configured = Arc::clone(&self.virtual_addresses.configured);
+        let configured = Arc::clone(&self.configured);
         for progress in &mut announcements {
-            self.announce_group(state, progress, &configured, now);
+            self.announce_group(link, outbox, progress, &configured, now);
         }
-        self.virtual_addresses.announcements = announcements;
-        self.probe_ports(state, last_checked_at, now);
+        self.announcements = announcements;
+        self.probe_ports(link, outbox, last_checked_at, now);
     }
 
     fn announce_group(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         progress: &mut AnnouncementProgress,
         configured: &VirtualAddresses,
         now: Now,
     ) {
-        let last_sent_probe_number =
-            self.virtual_addresses.active_groups.probe_request_number(progress.group);
+        let last_sent_probe_number = self.active_groups.probe_request_number(progress.group);
         if last_sent_probe_number != progress.last_sent_probe_number {
             progress.last_sent_probe_number = last_sent_probe_number;
-            self.probe_group_addresses(state, progress.group, configured);
-            self.virtual_addresses.active_groups.record_address_probe_sent(progress.group, now);
+            self.probe_group_addresses(link, outbox, progress.group, configured);
+            self.active_groups.record_address_probe_sent(progress.group, now);
         }
-        if !self.virtual_addresses.active_groups.is_sharing(progress.group, now)
-            || poll_link_change(state, progress, configured)
+        if !self.active_groups.is_sharing(progress.group, now) || poll_link_change(link, progress, configured)
         {
             progress.invitation_walk = None;
         } else {
             self.invite_next_neighbour(
-                state,
+                link,
+                outbox,
                 progress.group,
                 progress.invitation_walk.get_or_insert_default(),
                 now,
             );
         }
-        let active_groups = &self.virtual_addresses.active_groups;
+        let active_groups = &self.active_groups;
         let Some(activation) = active_groups.activation_number(progress.group, now) else {
             if progress.activation_number != 0 && active_groups.is_retired(progress.group, now) {
                 let mut routers =
                     configured.router_adverts.iter().filter(|router| router.group == progress.group);
-                if routers.all(|router| self.queue_router_advert(state, router, 0)) {
+                if routers.all(|router| self.queue_router_advert(link, outbox, router, 0)) {
                     progress.activation_number = 0;
                 }
             }
@@ -185,7 +190,7 @@ impl Forwarder {
             };
         }
         let is_exclusive = active_groups.is_exclusively_active();
-        let has_link_changed = poll_link_change(state, progress, configured);
+        let has_link_changed = poll_link_change(link, progress, configured);
         let recall_number: u32 = active_groups.shared_hosts(progress.group).load().recall_number;
         let must_recall: bool = std::mem::replace(&mut progress.recall_number, recall_number)
             != recall_number
@@ -198,7 +203,8 @@ impl Forwarder {
             (progress.next_router_advert_at, progress.switch_updates) = (now, SwitchUpdates::default());
         }
         self.update_switches(
-            state,
+            link,
+            outbox,
             progress.group,
             &mut progress.switch_updates,
             OUTBOX_SLOTS_RESERVED_FOR_REPLIES,
@@ -208,11 +214,10 @@ impl Forwarder {
             && now.ms_since(progress.started_at) >= due_ms
         {
             for (index, entry) in configured.addresses.iter().enumerate().skip(progress.next_address_index) {
-                let is_skipped: bool =
-                    progress.is_periodic && self.virtual_addresses.is_shared(entry.group, entry.port);
+                let is_skipped: bool = progress.is_periodic && self.is_shared(entry.group, entry.port);
                 if entry.group == progress.group
                     && !is_skipped
-                    && !self.announce_address(state, entry, round, now)
+                    && !self.announce_address(link, outbox, entry, round, now)
                 {
                     progress.next_address_index = index;
                     return;
@@ -222,7 +227,7 @@ impl Forwarder {
         }
         if now >= progress.next_router_advert_at {
             for router in configured.router_adverts.iter().filter(|router| router.group == progress.group) {
-                if !self.queue_router_advert(state, router, ROUTER_LIFETIME_S) {
+                if !self.queue_router_advert(link, outbox, router, ROUTER_LIFETIME_S) {
                     return;
                 }
             }
@@ -235,8 +240,9 @@ impl Forwarder {
     /// Sends ARP or neighbour discovery probes to detect another active node. Probes only the group's first
     /// address on each interface, as representative of the rest.
     fn probe_group_addresses(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         group: GroupId,
         configured: &VirtualAddresses,
     ) {
@@ -244,9 +250,9 @@ impl Forwarder {
         for (index, entry) in group_addresses().enumerate() {
             let is_first = group_addresses().take(index).all(|earlier| earlier.port != entry.port);
             if let Some(own_mac) =
-                state.routes.port(entry.port).filter(|it| is_first && it.up).map(|it| it.mac)
+                link.routes.port(entry.port).filter(|it| is_first && it.up).map(|it| it.mac)
             {
-                self.outbox.push(entry.port, |out| build::address_request(out, entry.address, None, own_mac));
+                outbox.push(entry.port, |out| build::address_request(out, entry.address, None, own_mac));
             }
         }
     }
@@ -254,56 +260,52 @@ impl Forwarder {
     /// Advertises a lifetime of zero for routers that were removed from the configuration, if this node is
     /// active for their group.
     pub(super) fn withdraw_removed_router_adverts(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         before: &VirtualAddresses,
     ) {
-        let configured = Arc::clone(&self.virtual_addresses.configured);
+        let configured = Arc::clone(&self.configured);
         let is_still_configured = |old_router: &RouterAdvertConfig| {
             configured.router_adverts.iter().any(|router| {
                 (router.port, router.link_local_source) == (old_router.port, old_router.link_local_source)
             })
         };
         for old_router in before.router_adverts.iter().filter(|router| !is_still_configured(router)) {
-            let is_active = self
-                .virtual_addresses
-                .active_groups
-                .activation_number(old_router.group, state.clock)
-                .is_some();
-            if is_active && state.config.shard_index == 0 {
-                self.queue_router_advert(state, old_router, 0);
+            let is_active = self.active_groups.activation_number(old_router.group, link.clock).is_some();
+            if is_active && link.config.shard_index == 0 {
+                self.queue_router_advert(link, outbox, old_router, 0);
             }
         }
     }
 
     /// Queues one round's packets for an address. Returns false if the outbox is too full and the caller must retry.
     fn announce_address(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         entry: &VirtualAddress,
         round: Round,
         now: Now,
     ) -> bool {
-        if !is_up(state, entry.port) {
+        if !is_up(link, entry.port) {
             return true;
         }
-        self.virtual_addresses.active_groups.record_announcement(entry.group, now);
-        let routes = Arc::clone(&state.routes);
-        let gateways = routes.gateways_on(entry.port, entry.address.is_v4());
-        if self.outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 + gateways.len() {
+        self.active_groups.record_announcement(entry.group, now);
+        let gateways = link.routes.gateways_on(entry.port, entry.address.is_v4());
+        if outbox.free_packet_slots() < OUTBOX_SLOTS_RESERVED_FOR_REPLIES + 2 + gateways.len() {
             return false;
         }
         if let Round::Announce = round {
-            self.queue_announcement(state, entry, None);
+            self.queue_announcement(link, outbox, entry, None);
             return true;
         }
         for &gateway in gateways {
-            if !self.virtual_addresses.is_virtual_address_on(entry.port, gateway) {
-                let mac: Option<Mac> = self.virtual_addresses.gateway_mac(state, entry.group, entry.port);
-                let is_sent = self
-                    .outbox
+            if !self.is_virtual_address_on(entry.port, gateway) {
+                let mac: Option<Mac> = self.gateway_mac(link, entry.group, entry.port);
+                let is_sent = outbox
                     .push(entry.port, |out| build::address_request(out, gateway, Some(entry.address), mac?));
-                state.counters.virtual_address_announcements += u64::from(is_sent);
+                link.counters.virtual_address_announcements += u64::from(is_sent);
             }
         }
         true
@@ -311,12 +313,13 @@ impl Forwarder {
 
     /// Announces an address to one host, or else to all.
     pub(super) fn queue_announcement(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         entry: &VirtualAddress,
         host: Option<Mac>,
     ) {
-        let Some(mac) = self.virtual_addresses.gateway_mac(state, entry.group, entry.port) else { return };
+        let Some(mac) = self.gateway_mac(link, entry.group, entry.port) else { return };
         let arp_forms: &[Option<GratuitousArpKind>] = match entry.address.is_v4() {
             // Android's filter passes a unicast reply, but no broadcast. Such a host would miss the recall.
             true if host.is_some() => &[Some(GratuitousArpKind::Request)],
@@ -324,7 +327,7 @@ impl Forwarder {
             false => &[None],
         };
         for form in arp_forms {
-            let is_sent: bool = self.outbox.push(entry.port, |out| {
+            let is_sent: bool = outbox.push(entry.port, |out| {
                 let length: usize = match form {
                     Some(form) => build::gratuitous_arp(out, entry.address, mac, *form),
                     None => build::neighbour_advertisement(out, entry.address, mac, None, true),
@@ -332,27 +335,27 @@ impl Forwarder {
                 host.into_iter().for_each(|host| out[..6].copy_from_slice(&host.0));
                 Some(length)
             });
-            state.counters.virtual_address_announcements += u64::from(is_sent);
+            link.counters.virtual_address_announcements += u64::from(is_sent);
         }
     }
 
     /// Queues a router advertisement. Returns false if the outbox is too full and the caller must retry.
     fn queue_router_advert(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         router: &RouterAdvertConfig,
         lifetime_s: u16,
     ) -> bool {
-        let mac: Option<Mac> = self.virtual_addresses.gateway_mac(state, router.group, router.port);
-        let Some(mac) = mac.filter(|_| is_up(state, router.port)) else { return true };
-        if self.outbox.free_packet_slots() <= OUTBOX_SLOTS_RESERVED_FOR_REPLIES {
+        let mac: Option<Mac> = self.gateway_mac(link, router.group, router.port);
+        let Some(mac) = mac.filter(|_| is_up(link, router.port)) else { return true };
+        if outbox.free_packet_slots() <= OUTBOX_SLOTS_RESERVED_FOR_REPLIES {
             return false;
         }
-        let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, router.port);
-        let sent = self
-            .outbox
+        let has_mac_option: bool = !self.is_shared(router.group, router.port);
+        let sent = outbox
             .push(router.port, |out| write_router_advert(out, router, mac, has_mac_option, lifetime_s, None));
-        state.counters.virtual_address_announcements += u64::from(sent);
+        link.counters.virtual_address_announcements += u64::from(sent);
         true
     }
 }
@@ -361,21 +364,21 @@ impl Forwarder {
 /// has gained carrier or a new MAC address, or a bond has changed its active members. Any bond counts, because
 /// VLANs and bridges can lie between a bond and an interface. Updates the link state saved in `progress`.
 fn poll_link_change(
-    state: &ShardState,
+    link: &OnLink<'_>,
     progress: &mut AnnouncementProgress,
     configured: &VirtualAddresses,
 ) -> bool {
-    if progress.route_generation == state.routes.generation() {
+    if progress.route_generation == link.routes.generation() {
         return false;
     }
-    progress.route_generation = state.routes.generation();
-    let mac_if_up = |port: PortId| state.routes.port(port).filter(|it| it.up).map(|it| (port, it.mac));
+    progress.route_generation = link.routes.generation();
+    let mac_if_up = |port: PortId| link.routes.port(port).filter(|it| it.up).map(|it| (port, it.mac));
     let ports =
         configured.addresses.iter().filter(|entry| entry.group == progress.group).map(|entry| entry.port);
     let up_ports: Vec<(PortId, Mac)> = ports.filter_map(mac_if_up).collect();
     let has_link_changed = up_ports.iter().any(|port| !progress.up_ports.contains(port))
-        || progress.active_bond_members != state.routes.active_bond_members;
-    progress.active_bond_members.clone_from(&state.routes.active_bond_members);
+        || progress.active_bond_members != link.routes.active_bond_members;
+    progress.active_bond_members.clone_from(&link.routes.active_bond_members);
     progress.up_ports = up_ports;
     has_link_changed
 }

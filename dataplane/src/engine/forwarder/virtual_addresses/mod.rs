@@ -14,8 +14,9 @@ use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::engine::forwarder::virtual_addresses::announce::AnnouncementProgress;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::borrowers::OnLink;
 use crate::engine::state::counters::EngineCounters;
-use crate::engine::{EngineEvent, Forwarder, Frame, ShardState, Verdict};
+use crate::engine::{EngineEvent, Frame, PacketOutbox, Verdict};
 use crate::group::{ActiveGroups, GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses};
 use crate::names::ZoneId;
 use crate::packet::build::RouterAdvertisement;
@@ -25,6 +26,7 @@ use crate::route::{PortId, PortSet};
 use crate::time::Now;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use tidegate_rules::Policy;
 
 /// Router lifetime in router advertisements, in seconds (RFC 4861 section 6.2.1).
 const ROUTER_LIFETIME_S: u16 = 1_800;
@@ -40,7 +42,7 @@ const DROP_WITHOUT_REPLY: Verdict = Verdict::Drop(DropReason::VirtualAddress);
 
 #[derive(Default)]
 pub(in crate::engine) struct VirtualAddressState {
-    active_groups: Arc<ActiveGroups>,
+    pub(super) active_groups: Arc<ActiveGroups>,
     configured: Arc<VirtualAddresses>,
     /// Each address with its index in `configured`, sorted for binary search.
     sorted_index: Vec<(Addr, usize)>,
@@ -53,13 +55,37 @@ pub(in crate::engine) struct VirtualAddressState {
     announcements: Vec<AnnouncementProgress>,
     /// Time at which `announcements` was last checked for due announcements.
     announcements_checked_at: Now,
-    probe_mark: Option<[u8; 8]>,
+    pub(super) probe_mark: Option<[u8; 8]>,
     /// The hosts that have asked the active node for their gateway, with the time at which to invite them.
     pending_invitations: VecDeque<(Now, PortId, Mac)>,
     probed_ports: Vec<port_probes::ProbedPort>,
 }
 
 impl VirtualAddressState {
+    /// Replaces the configured addresses, and returns the previous ones.
+    pub(super) fn configure(
+        &mut self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
+        addresses: Arc<VirtualAddresses>,
+    ) -> Arc<VirtualAddresses> {
+        self.ports_by_group.clear();
+        for entry in &addresses.addresses {
+            self.ports_by_group.entry(entry.group).or_default().insert(entry.port);
+        }
+        let previous = std::mem::replace(&mut self.configured, addresses);
+        let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } = self;
+        *sorted_index =
+            configured.addresses.iter().enumerate().map(|(index, entry)| (entry.address, index)).collect();
+        sorted_index.sort_unstable();
+        *last_claims = vec![None; configured.addresses.len()];
+        *announcements = announce::rebuild_announcement_progress(announcements, &previous, configured);
+        self.probed_ports = port_probes::probed_ports(configured);
+        self.allocate_invitations();
+        self.withdraw_removed_router_adverts(link, outbox, &previous);
+        previous
+    }
+
     /// Returns all entries for `address`, with their indices. A link-local address can have one entry per
     /// interface.
     fn entries_for_address(&self, address: Addr) -> impl Iterator<Item = (usize, VirtualAddress)> {
@@ -172,69 +198,32 @@ impl VirtualAddressState {
     pub(in crate::engine) fn has_virtual_addresses(&self) -> bool {
         !self.sorted_index.is_empty()
     }
-}
-
-impl Forwarder {
-    /// Sets the shared state from which the engine reads the groups for which this node is active. Call this
-    /// before the first packet.
-    pub fn set_shared_active_groups(&mut self, active_groups: Arc<ActiveGroups>) {
-        self.virtual_addresses.active_groups = active_groups;
-    }
-
-    /// Sets the bytes with which this node's uplink probes end. The kernel never sees replies to a virtual address.
-    pub fn set_probe_mark(&mut self, mark: [u8; 8]) {
-        self.virtual_addresses.probe_mark = Some(mark);
-    }
-
-    /// Installs the virtual addresses of the active policy, and returns the previous set.
-    ///
-    /// The addresses of changed groups are announced again, and removed routers are withdrawn.
-    pub fn set_virtual_addresses(
-        &mut self,
-        state: &mut ShardState,
-        addresses: Arc<VirtualAddresses>,
-    ) -> Arc<VirtualAddresses> {
-        state.routing.virtual_addresses = Arc::clone(&addresses);
-        self.virtual_addresses.ports_by_group.clear();
-        for entry in &addresses.addresses {
-            self.virtual_addresses.ports_by_group.entry(entry.group).or_default().insert(entry.port);
-        }
-        let previous = std::mem::replace(&mut self.virtual_addresses.configured, addresses);
-        let VirtualAddressState { configured, sorted_index, last_claims, announcements, .. } =
-            &mut self.virtual_addresses;
-        *sorted_index =
-            configured.addresses.iter().enumerate().map(|(index, entry)| (entry.address, index)).collect();
-        sorted_index.sort_unstable();
-        *last_claims = vec![None; configured.addresses.len()];
-        *announcements = announce::rebuild_announcement_progress(announcements, &previous, configured);
-        self.virtual_addresses.probed_ports = port_probes::probed_ports(configured);
-        self.virtual_addresses.allocate_invitations();
-        self.withdraw_removed_router_adverts(state, &previous);
-        previous
-    }
 
     /// Returns true if the packet is a ping that the active node of a virtual address answers.
-    pub(in crate::engine) fn is_virtual_address_ping(&self, state: &ShardState, ctx: &PacketContext) -> bool {
+    pub(in crate::engine) fn is_virtual_address_ping(
+        &self,
+        policy: Option<&Policy>,
+        ctx: &PacketContext,
+    ) -> bool {
         ctx.packet.l4_info == L4::IcmpQuery { is_reply: false }
             && ctx.packet.fragmentation == Fragment::Unfragmented
-            && self.virtual_addresses.is_virtual_address(ctx.tuple.dst)
-            && is_ping_allowed_from(state, Some(ctx.zone), ctx.tuple.src)
+            && self.is_virtual_address(ctx.tuple.dst)
+            && is_ping_allowed_from(policy, Some(ctx.zone), ctx.tuple.src)
     }
 
     /// Answers a permitted ping of a virtual address for which this node is active or stands in. Returns `None` for any
     /// other packet. The address may be on any interface, but the reply always leaves on the ingress interface.
     #[inline]
     pub(in crate::engine) fn answer_virtual_address_ping<F: Frame>(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
         frame: &mut F,
         ctx: &PacketContext,
         now: Now,
     ) -> Option<Verdict> {
-        (self.is_virtual_address_ping(state, ctx)
-            && (self.virtual_addresses.is_active_for_address(ctx.tuple.dst, now)
-                || self.virtual_addresses.stands_in_on(ctx.ingress_port)))
-        .then(|| answer_ping(&mut state.counters, frame, usize::from(ctx.packet.l4_offset)))
+        (self.is_virtual_address_ping(link.policy.as_deref(), ctx)
+            && (self.is_active_for_address(ctx.tuple.dst, now) || self.stands_in_on(ctx.ingress_port)))
+        .then(|| answer_ping(link.counters, frame, usize::from(ctx.packet.l4_offset)))
         .filter(|verdict| *verdict != DROP_WITHOUT_REPLY)
     }
 
@@ -244,7 +233,8 @@ impl Forwarder {
     #[inline(never)]
     pub(in crate::engine) fn handle_on_link_control_message<F: Frame>(
         &mut self,
-        state: &mut ShardState,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         frame: &mut F,
         drop_verdict: Verdict,
         now: Now,
@@ -252,74 +242,69 @@ impl Forwarder {
         let port = frame.port();
         let message: Option<OnLinkControlMessage> = OnLinkControlMessage::parse(frame.data());
         if let Some(verdict) =
-            message.and_then(|it| self.handle_for_sharing(state, port, frame.data(), it, now))
+            message.and_then(|it| self.handle_for_sharing(link, outbox, port, frame.data(), it, now))
         {
             return verdict;
         }
         let verdict = match message {
             None => None,
             Some(OnLinkControlMessage::AddressReply { address, mac }) => {
-                self.handle_address_claim(state, frame, address, mac, false, now).or_else(|| {
+                self.handle_address_claim(link, frame, address, mac, false, now).or_else(|| {
                     // Gateways answer the requests that accompany an announcement.
                     let recipient = OnLinkControlMessage::reply_recipient(frame.data())?;
-                    self.virtual_addresses.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
+                    self.is_virtual_address_on(port, recipient).then_some(Verdict::Consumed)
                 })
             }
             Some(OnLinkControlMessage::AddressRequest { target, requester }) => {
                 let claim = requester.address.and_then(|address| {
-                    self.handle_address_claim(state, frame, address, requester.mac, true, now)
+                    self.handle_address_claim(link, frame, address, requester.mac, true, now)
                 });
-                claim.or_else(|| self.answer_address_resolution(state, port, target, requester, now))
+                claim.or_else(|| self.answer_address_resolution(link, outbox, port, target, requester, now))
             }
             Some(OnLinkControlMessage::RouterSolicitation { requester }) => {
-                self.answer_router_solicitation(state, port, requester, now)
+                self.answer_router_solicitation(link, outbox, port, requester, now)
             }
             Some(OnLinkControlMessage::Ping { target, source }) => {
-                self.answer_link_local_ping(state, frame, target, source, now)
+                self.answer_link_local_ping(link, frame, target, source, now)
             }
         };
         verdict.unwrap_or(drop_verdict)
     }
 
     fn answer_address_resolution(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         port: PortId,
         target: Addr,
         requester: NeighbourRequester,
         now: Now,
     ) -> Option<Verdict> {
-        let (_, entry) = self.virtual_addresses.find_on_port(port, target)?;
+        let (_, entry) = self.find_on_port(port, target)?;
         // A switch may reflect this node's own probe. The reply would look like that of a second active node.
-        let is_reflected: bool = self.virtual_addresses.usable_virtual_mac(entry.group, port).is_some()
-            && state.routes.ports().any(|info| info.mac == requester.mac);
-        if is_reflected || !self.virtual_addresses.is_active(&entry, now) {
+        let is_reflected: bool = self.usable_virtual_mac(entry.group, port).is_some()
+            && link.routes.ports().any(|info| info.mac == requester.mac);
+        if is_reflected || !self.is_active(&entry, now) {
             return Some(DROP_WITHOUT_REPLY);
         }
         if requester.address.is_none() {
-            self.virtual_addresses.active_groups.record_address_probe_answered(
-                entry.group,
-                requester.mac,
-                now,
-            );
+            self.active_groups.record_address_probe_answered(entry.group, requester.mac, now);
         }
-        self.reply_with_gateway_mac(state, &entry, requester)
+        self.reply_with_gateway_mac(link, outbox, &entry, requester)
     }
 
     fn reply_with_gateway_mac(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         entry: &VirtualAddress,
         requester: NeighbourRequester,
     ) -> Option<Verdict> {
-        let (mac, target) =
-            (self.virtual_addresses.gateway_mac(state, entry.group, entry.port)?, entry.address);
-        let is_virtual_mac: bool =
-            self.virtual_addresses.usable_virtual_mac(entry.group, entry.port).is_some();
+        let (mac, target) = (self.gateway_mac(link, entry.group, entry.port)?, entry.address);
+        let is_virtual_mac: bool = self.usable_virtual_mac(entry.group, entry.port).is_some();
         // All hosts receive the reply to an IPv6 probe, unless it comes from a virtual MAC address.
-        let overrides: bool =
-            requester.address.is_some() || !self.virtual_addresses.is_shared(entry.group, entry.port);
-        Some(self.queue_on_link_reply(state, entry.port, |out| {
+        let overrides: bool = requester.address.is_some() || !self.is_shared(entry.group, entry.port);
+        Some(self.queue_on_link_reply(link, outbox, entry.port, |out| {
             let length: usize = match target.is_v4() {
                 true => build::arp_reply(out, target, mac, requester),
                 false => build::neighbour_advertisement(out, target, mac, Some(requester), overrides),
@@ -333,19 +318,20 @@ impl Forwarder {
     }
 
     fn answer_router_solicitation(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         port: PortId,
         requester: NeighbourRequester,
         now: Now,
     ) -> Option<Verdict> {
-        let configured = Arc::clone(&self.virtual_addresses.configured);
+        let configured = Arc::clone(&self.configured);
         let mut verdict = None;
         for router in configured.router_adverts.iter().filter(|router| router.port == port) {
-            let mac: Mac = self.virtual_addresses.gateway_mac(state, router.group, port)?;
-            let has_mac_option: bool = !self.virtual_addresses.is_shared(router.group, port);
-            verdict = Some(match self.virtual_addresses.active_groups.activation_number(router.group, now) {
-                Some(_) => self.queue_on_link_reply(state, port, |out| {
+            let mac: Mac = self.gateway_mac(link, router.group, port)?;
+            let has_mac_option: bool = !self.is_shared(router.group, port);
+            verdict = Some(match self.active_groups.activation_number(router.group, now) {
+                Some(_) => self.queue_on_link_reply(link, outbox, port, |out| {
                     write_router_advert(out, router, mac, has_mac_option, ROUTER_LIFETIME_S, Some(requester))
                 }),
                 None => verdict.unwrap_or(DROP_WITHOUT_REPLY),
@@ -356,36 +342,36 @@ impl Forwarder {
 
     /// Answers a ping from or to a link-local address, which is not routable.
     fn answer_link_local_ping<F: Frame>(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
         frame: &mut F,
         target: Addr,
         source: Addr,
         now: Now,
     ) -> Option<Verdict> {
-        let (_, entry) = self.virtual_addresses.find_on_port(frame.port(), target)?;
-        let port = state.routes.port(frame.port())?;
+        let (_, entry) = self.find_on_port(frame.port(), target)?;
+        let port = link.routes.port(frame.port())?;
         let is_to_us = frame.data().starts_with(&port.mac.0)
-            && (self.virtual_addresses.is_active(&entry, now)
-                || self.virtual_addresses.stands_in_on(port.id))
-            && is_ping_allowed_from(state, port.zone, source);
+            && (self.is_active(&entry, now) || self.stands_in_on(port.id))
+            && is_ping_allowed_from(link.policy.as_deref(), port.zone, source);
         Some(if is_to_us {
-            answer_ping(&mut state.counters, frame, LINK_LOCAL_PING_L4_OFFSET)
+            answer_ping(link.counters, frame, LINK_LOCAL_PING_L4_OFFSET)
         } else {
             DROP_WITHOUT_REPLY
         })
     }
 
     fn queue_on_link_reply(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         port: PortId,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> Verdict {
-        if !self.outbox.push(port, write) {
+        if !outbox.push(port, write) {
             return Verdict::Drop(DropReason::TransmitFull);
         }
-        state.counters.virtual_address_replies += 1;
+        link.counters.virtual_address_replies += 1;
         Verdict::Consumed
     }
 
@@ -394,7 +380,7 @@ impl Forwarder {
     /// request. Returns a drop verdict, or `None` if `address` is not a virtual address on this interface.
     fn handle_address_claim<F: Frame>(
         &mut self,
-        state: &mut ShardState,
+        link: &mut OnLink<'_>,
         frame: &F,
         address: Addr,
         mac: Mac,
@@ -402,19 +388,18 @@ impl Forwarder {
         now: Now,
     ) -> Option<Verdict> {
         let port: PortId = frame.port();
-        let (index, entry) = self.virtual_addresses.find_on_port(port, address)?;
-        let is_contested: bool = self.virtual_addresses.is_active(&entry, now);
-        let is_virtual_mac: bool =
-            self.virtual_addresses.configured.virtual_macs.iter().any(|it| it.mac == mac);
+        let (index, entry) = self.find_on_port(port, address)?;
+        let is_contested: bool = self.is_active(&entry, now);
+        let is_virtual_mac: bool = self.configured.virtual_macs.iter().any(|it| it.mac == mac);
         // This node's own frames may come back, from a hypervisor or on another interface on the same segment. With a
         // virtual MAC address, only the destination tells a peer's frame from those.
         let may_be_own: bool =
-            is_virtual_mac && is_contested && !frame.data().starts_with(&state.routes.port(port)?.mac.0);
+            is_virtual_mac && is_contested && !frame.data().starts_with(&link.routes.port(port)?.mac.0);
         // A broadcast that this node has not just sent is another router's. That is reported, but moves no group.
-        let active_groups: &ActiveGroups = &self.virtual_addresses.active_groups;
+        let active_groups: &ActiveGroups = &self.active_groups;
         let is_foreign_broadcast: bool = frame.data()[0] & 1 != 0
             && !active_groups.has_announced_within(entry.group, REFLECTION_TIME_MS, now);
-        if state.routes.ports().all(|info| info.mac != mac) && (!may_be_own || is_foreign_broadcast) {
+        if link.routes.ports().all(|info| info.mac != mac) && (!may_be_own || is_foreign_broadcast) {
             if !may_be_own {
                 active_groups.record_address_claimed_by_peer(
                     entry.group,
@@ -424,7 +409,7 @@ impl Forwarder {
                     now,
                 );
             }
-            let last_claim = &mut self.virtual_addresses.last_claims[index];
+            let last_claim = &mut self.last_claims[index];
             let is_repeat = |(reported_at, previous_mac, was_contested): (Now, Mac, bool)| {
                 previous_mac == mac
                     && was_contested == is_contested
@@ -432,12 +417,8 @@ impl Forwarder {
             };
             if !last_claim.is_some_and(is_repeat) {
                 *last_claim = Some((now, mac, is_contested));
-                state.reporter().push_event(EngineEvent::AddressConflict {
-                    port,
-                    address,
-                    mac,
-                    is_contested,
-                });
+                link.events
+                    .push(link.counters, EngineEvent::AddressConflict { port, address, mac, is_contested });
             }
         }
         Some(DROP_WITHOUT_REPLY)
@@ -446,13 +427,13 @@ impl Forwarder {
 
 /// Nothing may be announced on an interface that is down. Its socket would keep the frames until the interface returns,
 /// when another node may be active.
-fn is_up(state: &ShardState, port: PortId) -> bool {
-    state.routes.port(port).is_some_and(|info| info.up)
+fn is_up(link: &OnLink<'_>, port: PortId) -> bool {
+    link.routes.port(port).is_some_and(|info| info.up)
 }
 
 /// Returns true if the zone's services allow a ping from `source`, or if there is no zone or policy.
-fn is_ping_allowed_from(state: &ShardState, zone: Option<ZoneId>, source: Addr) -> bool {
-    state.policy().zip(zone).is_none_or(|(policy, zone)| policy.answers_ping(zone, source))
+fn is_ping_allowed_from(policy: Option<&Policy>, zone: Option<ZoneId>, source: Addr) -> bool {
+    policy.zip(zone).is_none_or(|(policy, zone)| policy.answers_ping(zone, source))
 }
 
 fn write_router_advert(

@@ -3,7 +3,8 @@
 
 use super::VirtualAddressState;
 use crate::addr::{Addr, Mac};
-use crate::engine::{Forwarder, ShardState};
+use crate::engine::PacketOutbox;
+use crate::engine::state::borrowers::OnLink;
 use crate::group::{SharedHosts, VirtualAddress, VirtualAddresses};
 use crate::packet::build;
 use crate::route::PortId;
@@ -52,12 +53,10 @@ impl VirtualAddressState {
             self.active_groups.shared_hosts(entry.group).record_answer(entry.port, now);
         }
     }
-}
 
-impl Forwarder {
     /// Sends the probes that have become due after `since`. The interfaces are spread evenly over the interval.
-    pub(super) fn probe_ports(&mut self, state: &ShardState, since: Now, now: Now) {
-        let VirtualAddressState { probed_ports, active_groups, .. } = &mut self.virtual_addresses;
+    pub(super) fn probe_ports(&mut self, link: &OnLink<'_>, outbox: &mut PacketOutbox, since: Now, now: Now) {
+        let VirtualAddressState { probed_ports, active_groups, .. } = self;
         let count: u64 = probed_ports.len() as u64;
         for (index, probed) in (0..).zip(probed_ports) {
             let VirtualAddress { group, port, address } = probed.entry;
@@ -69,12 +68,12 @@ impl Forwarder {
             if active_peer.is_none() || !probed.is_due(hosts, (index, count), since, now) {
                 continue;
             }
-            let Some(info) = state.routes.port(port).filter(|info| info.up) else { continue };
+            let Some(info) = link.routes.port(port).filter(|info| info.up) else { continue };
             // The reply to a solicitation without a source address would go to all hosts.
             let sender: Option<Addr> = info.icmp_source_v6.filter(|_| !address.is_v4());
             // An active node whose interface cannot receive the virtual address claims its own instead.
             let unicast: Option<Mac> = probed.virtual_mac.filter(|mac| hosts.active_mac(port) == Some(*mac));
-            self.outbox.push(port, |out| {
+            outbox.push(port, |out| {
                 let length: usize = build::address_request(out, address, sender, info.mac)?;
                 unicast.into_iter().for_each(|mac| out[..6].copy_from_slice(&mac.0));
                 Some(length)

@@ -3,11 +3,12 @@
 
 use super::{DROP_WITHOUT_REPLY, VirtualAddressState};
 use crate::addr::{Addr, Mac};
-use crate::engine::{Forwarder, Frame, ShardState, Verdict};
+use crate::engine::state::borrowers::OnLink;
+use crate::engine::{Frame, PacketOutbox, Verdict};
 use crate::group::{GroupId, SharedHosts};
 use crate::packet::rewrite::prepare_for_relay;
-use crate::packet::{L4, OnLinkControlMessage, Packet};
-use crate::route::PortId;
+use crate::packet::{OnLinkControlMessage, Packet};
+use crate::route::{PortId, RouteSnapshot};
 use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::BALANCED_ADDRESSES_MAX;
@@ -65,13 +66,12 @@ impl VirtualAddressState {
         let VirtualAddressState { configured, active_groups, .. } = self;
         configured.balanced_ports.values().any(|group| active_groups.is_sharing(*group, now))
     }
-}
 
-impl Forwarder {
     /// Returns a verdict unless the message also needs the handling of a group without `balance`.
     pub(super) fn handle_for_sharing(
         &mut self,
-        state: &mut ShardState,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         port: PortId,
         frame: &[u8],
         message: OnLinkControlMessage,
@@ -84,19 +84,18 @@ impl Forwarder {
             }
             _ => return None,
         };
-        let addresses: &mut VirtualAddressState = &mut self.virtual_addresses;
-        let (_, entry) = addresses.find_on_port(port, address)?;
-        let is_balanced: bool = addresses.balancing_group(port) == Some(entry.group);
+        let (_, entry) = self.find_on_port(port, address)?;
+        let is_balanced: bool = self.balancing_group(port) == Some(entry.group);
         let is_broadcast: bool = frame[0] & 1 != 0;
         let is_for_this_node: bool =
-            frame.starts_with(&state.routes.port(port)?.mac.0) && !message.is_gratuitous(frame);
+            frame.starts_with(&link.routes.port(port)?.mac.0) && !message.is_gratuitous(frame);
         // An invitation is no claim, and a switch may flood what another node exchanges with its hosts.
         if is_balanced && !is_broadcast && !is_for_this_node {
             return Some(DROP_WITHOUT_REPLY);
         }
         match requester {
             None => {
-                let hosts: &SharedHosts = addresses.active_groups.shared_hosts(entry.group);
+                let hosts: &SharedHosts = self.active_groups.shared_hosts(entry.group);
                 hosts.record_claim(
                     port,
                     sender,
@@ -104,51 +103,57 @@ impl Forwarder {
                     now,
                 );
                 if is_for_this_node {
-                    addresses.record_port_answer(&entry, now);
+                    self.record_port_answer(&entry, now);
                 }
             }
-            Some(_) if !is_balanced || !addresses.active_groups.is_sharing(entry.group, now) => {}
-            Some(requester) if !is_broadcast => return self.reply_with_gateway_mac(state, &entry, requester),
+            Some(_) if !is_balanced || !self.active_groups.is_sharing(entry.group, now) => {}
+            Some(requester) if !is_broadcast => {
+                return self.reply_with_gateway_mac(link, outbox, &entry, requester);
+            }
             // Another standby's probe needs no invitation.
             Some(requester) if requester.address.is_none() => {}
-            Some(_) if addresses.pending_invitations.len() == PENDING_INVITATIONS_MAX => {}
-            Some(_) => {
-                addresses.pending_invitations.push_back((Now(now.0 + INVITATION_DELAY_MS), port, sender))
-            }
+            Some(_) if self.pending_invitations.len() == PENDING_INVITATIONS_MAX => {}
+            Some(_) => self.pending_invitations.push_back((Now(now.0 + INVITATION_DELAY_MS), port, sender)),
         }
         None
     }
 
     #[inline]
-    pub(in crate::engine) fn send_due_invitations(&mut self, state: &mut ShardState, now: Now) {
-        while let Some(&(due_at, port, host)) = self.virtual_addresses.pending_invitations.front()
+    pub(in crate::engine) fn send_due_invitations(
+        &mut self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
+        now: Now,
+    ) {
+        while let Some(&(due_at, port, host)) = self.pending_invitations.front()
             && due_at <= now
-            && self.invite(state, port, host, now)
+            && self.invite(link, outbox, port, host, now)
         {
-            self.virtual_addresses.pending_invitations.pop_front();
+            self.pending_invitations.pop_front();
         }
     }
 
     pub(super) fn invite_next_neighbour(
-        &mut self,
-        state: &mut ShardState,
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
         group: GroupId,
         walk: &mut InvitationWalk,
         now: Now,
     ) {
-        let last_recall_at = self.virtual_addresses.active_groups.shared_hosts(group).last_recall_at();
+        let last_recall_at = self.active_groups.shared_hosts(group).last_recall_at();
         if last_recall_at.is_some_and(|at| now.ms_since(at) < QUIET_TIME_MS) {
             (walk.cursor, walk.resume_at_ms) = (0, 0);
         } else if now.0 >= walk.resume_at_ms {
-            let Some((port, host, next)) = state.routes.next_neighbour(walk.cursor) else {
+            let Some((port, host, next)) = link.routes.next_neighbour(walk.cursor) else {
                 let pause_ms: u64 = (2 * walk.pause_ms).clamp(WALK_PAUSE_MS.0, WALK_PAUSE_MS.1);
                 *walk = InvitationWalk { cursor: 0, resume_at_ms: now.0 + pause_ms, pause_ms };
                 return;
             };
             // An invitation to a broadcast or multicast address would also move the hosts of the other node.
             if host.is_group()
-                || self.virtual_addresses.balancing_group(port) != Some(group)
-                || self.invite(state, port, host, now)
+                || self.balancing_group(port) != Some(group)
+                || self.invite(link, outbox, port, host, now)
             {
                 walk.cursor = next;
             }
@@ -157,9 +162,16 @@ impl Forwarder {
 
     /// Invites `host` if it belongs to this node. Returns false if the caller must retry.
     #[cold]
-    fn invite(&mut self, state: &mut ShardState, port: PortId, host: Mac, now: Now) -> bool {
-        let VirtualAddressState { active_groups, configured, .. } = &self.virtual_addresses;
-        let group: Option<GroupId> = self.virtual_addresses.balancing_group(port).filter(|group| {
+    fn invite(
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
+        port: PortId,
+        host: Mac,
+        now: Now,
+    ) -> bool {
+        let VirtualAddressState { active_groups, configured, .. } = self;
+        let group: Option<GroupId> = self.balancing_group(port).filter(|group| {
             let hosts = active_groups.shared_hosts(*group);
             // A node that has never heard the active node here may be on another segment, and could not relay.
             active_groups.is_sharing(*group, now)
@@ -167,43 +179,37 @@ impl Forwarder {
                 && hosts.load().invites(host)
         });
         let Some(group) = group else { return true };
-        if self.outbox.free_packet_slots() <= 2 * BALANCED_ADDRESSES_MAX {
+        if outbox.free_packet_slots() <= 2 * BALANCED_ADDRESSES_MAX {
             return false;
         }
         for entry in Arc::clone(configured).addresses.iter().filter(|it| (it.group, it.port) == (group, port))
         {
-            self.queue_announcement(state, entry, Some(host));
+            self.queue_announcement(link, outbox, entry, Some(host));
         }
         true
     }
 
-    /// Passes a packet for a virtual service or the VPN gateway to the active node. It uses the arrival interface, so
-    /// that the packet keeps its zone.
+    /// Passes a packet for a peer's virtual address to that peer, if `needs_active_node` says so. It uses the arrival
+    /// interface, so that the packet keeps its zone.
     #[inline]
     pub(in crate::engine) fn relay_to_active_node<F: Frame>(
         &self,
-        state: &ShardState,
+        routes: &RouteSnapshot,
         frame: &mut F,
         packet: &Packet,
-        now: Now,
+        needs_active_node: impl FnOnce() -> bool,
     ) -> Option<Verdict> {
-        if self.virtual_addresses.configured.balanced_ports.is_empty() {
+        if self.configured.balanced_ports.is_empty() {
             return None;
         }
         let (port, destination): (PortId, Addr) = (frame.port(), packet.tuple.dst);
-        let (_, entry) = self.virtual_addresses.entries_for_address(destination).next()?;
-        let active_groups = &self.virtual_addresses.active_groups;
+        let (_, entry) = self.entries_for_address(destination).next()?;
+        let active_groups = &self.active_groups;
         active_groups.active_peer(entry.group)?;
-        let request = match &packet.l4_info {
-            L4::IcmpError(error) => error.quoted_tuple.reversed(),
-            _ => packet.tuple,
-        };
-        if state.policy()?.virtual_service_for(&request).is_none()
-            && self.gateway_ingress_verdict(state, packet, now) != Some(DROP_WITHOUT_REPLY)
-        {
+        if !needs_active_node() {
             return None;
         }
-        let mut groups = [entry.group].into_iter().chain(self.virtual_addresses.balancing_group(port));
+        let mut groups = [entry.group].into_iter().chain(self.balancing_group(port));
         let active_mac: Mac = groups.find_map(|it| {
             active_groups.active_peer(it).and(active_groups.shared_hosts(it).active_mac(port))
         })?;
@@ -211,7 +217,7 @@ impl Forwarder {
         if frame.data()[6..12] == active_mac.0 {
             return None;
         }
-        prepare_for_relay(frame.data_mut(), packet, state.routes.port(port)?.mac, active_mac);
+        prepare_for_relay(frame.data_mut(), packet, routes.port(port)?.mac, active_mac);
         Some(Verdict::Transmit(port))
     }
 }

@@ -3,7 +3,8 @@
 
 use super::{VirtualAddressState, is_up};
 use crate::addr::Mac;
-use crate::engine::{Forwarder, Frame, ShardState};
+use crate::engine::state::borrowers::OnLink;
+use crate::engine::{Frame, PacketOutbox};
 use crate::group::GroupId;
 use crate::packet::build;
 use crate::route::PortId;
@@ -25,8 +26,8 @@ impl VirtualAddressState {
     }
 
     /// Returns the MAC address that this node gives the hosts on `port` for the group's addresses.
-    pub(super) fn gateway_mac(&self, state: &ShardState, group: GroupId, port: PortId) -> Option<Mac> {
-        state.routes.port(port).map(|info| self.usable_virtual_mac(group, port).unwrap_or(info.mac))
+    pub(super) fn gateway_mac(&self, link: &OnLink<'_>, group: GroupId, port: PortId) -> Option<Mac> {
+        link.routes.port(port).map(|info| self.usable_virtual_mac(group, port).unwrap_or(info.mac))
     }
 
     /// Readdresses a frame for an active group's virtual MAC address to `own_mac`, and returns true if it did. The BPF
@@ -48,13 +49,12 @@ impl VirtualAddressState {
         }
         is_accepted
     }
-}
 
-impl Forwarder {
     /// Sends the due frames from the group's addresses, while the outbox has more than `reserved_slots` free.
     pub(super) fn update_switches(
-        &mut self,
-        state: &ShardState,
+        &self,
+        link: &OnLink<'_>,
+        outbox: &mut PacketOutbox,
         group: GroupId,
         updates: &mut SwitchUpdates,
         reserved_slots: usize,
@@ -63,12 +63,12 @@ impl Forwarder {
         if now < updates.due_at {
             return;
         }
-        for entry in self.virtual_addresses.configured.usable_virtual_macs(group).skip(updates.sent_count) {
-            if self.outbox.free_packet_slots() <= reserved_slots {
+        for entry in self.configured.usable_virtual_macs(group).skip(updates.sent_count) {
+            if outbox.free_packet_slots() <= reserved_slots {
                 return;
             }
-            if is_up(state, entry.port) {
-                self.outbox.push(entry.port, |out| build::switch_update(out, entry.mac));
+            if is_up(link, entry.port) {
+                outbox.push(entry.port, |out| build::switch_update(out, entry.mac));
             }
             updates.sent_count += 1;
         }
