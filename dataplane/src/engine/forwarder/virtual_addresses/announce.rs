@@ -11,7 +11,6 @@ use crate::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses
 use crate::packet::build::{self, GratuitousArpKind};
 use crate::route::PortId;
 use crate::time::Now;
-use std::sync::Arc;
 
 /// The rounds, with their times in ms after the takeover. The repeats guard against packet loss. The requests have their
 /// own rounds, so that they displace no announcement where a switch or router limits the rate of ARP.
@@ -138,9 +137,8 @@ impl VirtualAddressState {
         }
         let last_checked_at: Now = std::mem::replace(checked_at, now);
         let mut announcements = std::mem::take(announcements);
-        let configured = Arc::clone(&self.configured);
         for progress in &mut announcements {
-            self.announce_group(link, outbox, progress, &configured, now);
+            self.announce_group(link, outbox, progress, &self.configured, now);
         }
         self.announcements = announcements;
         self.probe_ports(link, outbox, last_checked_at, now);
@@ -265,9 +263,8 @@ impl VirtualAddressState {
         outbox: &mut PacketOutbox,
         before: &VirtualAddresses,
     ) {
-        let configured = Arc::clone(&self.configured);
         let is_still_configured = |old_router: &RouterAdvertConfig| {
-            configured.router_adverts.iter().any(|router| {
+            self.configured.router_adverts.iter().any(|router| {
                 (router.port, router.link_local_source) == (old_router.port, old_router.link_local_source)
             })
         };

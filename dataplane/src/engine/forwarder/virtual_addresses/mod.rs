@@ -325,9 +325,8 @@ impl VirtualAddressState {
         requester: NeighbourRequester,
         now: Now,
     ) -> Option<Verdict> {
-        let configured = Arc::clone(&self.configured);
         let mut verdict = None;
-        for router in configured.router_adverts.iter().filter(|router| router.port == port) {
+        for router in self.configured.router_adverts.iter().filter(|router| router.port == port) {
             let mac: Mac = self.gateway_mac(link, router.group, port)?;
             let has_mac_option: bool = !self.is_shared(router.group, port);
             verdict = Some(match self.active_groups.activation_number(router.group, now) {

@@ -10,7 +10,6 @@ use crate::packet::rewrite::prepare_for_relay;
 use crate::packet::{OnLinkControlMessage, Packet};
 use crate::route::{PortId, RouteSnapshot};
 use crate::time::Now;
-use std::sync::Arc;
 use tidegate_rules::BALANCED_ADDRESSES_MAX;
 
 /// An invitation must arrive after the active node's reply.
@@ -182,8 +181,7 @@ impl VirtualAddressState {
         if outbox.free_packet_slots() <= 2 * BALANCED_ADDRESSES_MAX {
             return false;
         }
-        for entry in Arc::clone(configured).addresses.iter().filter(|it| (it.group, it.port) == (group, port))
-        {
+        for entry in configured.addresses.iter().filter(|it| (it.group, it.port) == (group, port)) {
             self.queue_announcement(link, outbox, entry, Some(host));
         }
         true
