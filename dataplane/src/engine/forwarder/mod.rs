@@ -78,6 +78,7 @@ use crate::engine::{EngineConfig, EngineError, PacketOutbox, ShardState, SynCook
 use crate::fragment::FragmentCache;
 use crate::group::{ActiveGroups, VirtualAddresses};
 use std::sync::Arc;
+use tidegate_rules::GatewayListenConfig;
 
 /// Decides the verdict for each packet, using the per-shard state in [`ShardState`].
 ///
@@ -88,7 +89,7 @@ pub struct Forwarder {
     /// True if this node refuses new flows and leaves them to other nodes, because its policy is older than
     /// the cluster's.
     pub(in crate::engine) is_policy_behind: bool,
-    pub(in crate::engine) gateway_binding: Option<tidegate_rules::GatewayListenConfig>,
+    pub(in crate::engine) gateway_binding: Option<GatewayListenConfig>,
     address_list_scan: Option<address_lists::AddressListScan>,
     uplink_loss_scan: uplink_loss::UplinkLossScan,
     unreachable_ports: port_unreachable::UnreachablePorts,
@@ -114,7 +115,18 @@ pub struct Forwarder {
     pub(in crate::engine) outbox: PacketOutbox,
 }
 
+/// Chooses the public address and port of a flow (`nat`, `nat_ports`). It sends nothing.
+struct NatSelector<'a> {
+    virtual_addresses: &'a VirtualAddressState,
+    gateway_binding: &'a Option<GatewayListenConfig>,
+}
+
 impl Forwarder {
+    #[inline(always)]
+    fn nat_selector(&self) -> NatSelector<'_> {
+        NatSelector { virtual_addresses: &self.virtual_addresses, gateway_binding: &self.gateway_binding }
+    }
+
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that
     /// a peer cannot forward without them.
     pub fn set_ports_down_on_peers(&mut self, down_by_node: Vec<(u16, crate::route::PortSet)>) {

@@ -1,6 +1,7 @@
 //! NAT in the forwarder: chooses the translated tuple for a new flow, and reverses the translation on
 //! replies.
 
+use super::NatSelector;
 use super::new_flow::PermittedFlow;
 use super::port_order;
 use super::prefix_nat::first_packet_tuple;
@@ -10,7 +11,7 @@ use crate::engine::limits::{LimitHit, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
-use crate::engine::{Forwarder, ShardState, Verdict};
+use crate::engine::{ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::nat::SessionLocation;
 use crate::packet::{L4, Packet};
@@ -72,7 +73,7 @@ impl NatFlowParams {
     }
 }
 
-impl Forwarder {
+impl NatSelector<'_> {
     /// Chooses the source addresses that a new flow may get. A flow that keeps its address but needs a NAT tuple
     /// is mapped to itself.
     #[inline]
@@ -131,7 +132,7 @@ impl Forwarder {
 
     /// Chooses and reserves the translated tuple for a new flow. Returns `None` if the flow is not translated
     /// and no translated flow can collide with it.
-    pub(in crate::engine) fn allocate_nat_tuple(
+    pub(super) fn allocate_nat_tuple(
         &self,
         state: &mut ShardState,
         ctx: &PacketContext,
@@ -213,7 +214,7 @@ impl Forwarder {
 
     /// Returns the tuple that NAT would give a packet without a session, which is how the receiver knows the
     /// sender. Reserves nothing. Returns `None` if there is no such tuple or another session uses it.
-    pub(in crate::engine) fn predict_nat_tuple(
+    pub(super) fn predict_nat_tuple(
         &self,
         state: &ShardState,
         ctx: &PacketContext,
@@ -354,12 +355,7 @@ impl Forwarder {
     /// is a virtual or interface address there. Always true without source NAT, and for pool and static NAT
     /// addresses, which are not tied to an interface.
     #[inline]
-    pub(in crate::engine) fn is_nat_valid_on_egress(
-        &self,
-        state: &ShardState,
-        slot: SlotId,
-        port: PortId,
-    ) -> bool {
+    pub(super) fn is_nat_valid_on_egress(&self, state: &ShardState, slot: SlotId, port: PortId) -> bool {
         let (Some(nat_tuple), Some(nat)) =
             (state.nat.nat_tuple(&state.sessions, slot), state.nat.nat_rules())
         else {

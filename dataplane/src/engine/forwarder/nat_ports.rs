@@ -1,17 +1,18 @@
 //! Finds a public port for a new flow: a free one, that of a finished session, or one that is held for an
 //! unreachable member.
 
+use super::NatSelector;
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
+use crate::engine::ShardState;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, PortRange, Shortage};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{Forwarder, ShardState};
 use crate::port_blocks::PortBlocks;
 use crate::time::Now;
 
-impl Forwarder {
+impl NatSelector<'_> {
     /// Reserves a port on the first of `addresses` that has one. Displaces a session only if none has.
     pub(super) fn allocate_nat_port(
         &self,

@@ -131,7 +131,7 @@ impl Forwarder {
         }
         self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
             .ok()
-            .filter(|flow| self.keeps_source_address(state, ctx, flow, now))
+            .filter(|flow| self.nat_selector().keeps_source_address(state, ctx, flow, now))
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.

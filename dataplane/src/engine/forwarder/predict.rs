@@ -93,7 +93,13 @@ impl Predictor<'_> {
         self.add_initial_uplink(ctx, &permitted);
         self.add_neighbour(permitted.route)?;
         let flow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision: permitted.decision };
-        let nat = forwarder.predict_nat_source(state, ctx, &flow, &NatFlowParams::new(&permitted, None), now);
+        let nat = forwarder.nat_selector().predict_nat_source(
+            state,
+            ctx,
+            &flow,
+            &NatFlowParams::new(&permitted, None),
+            now,
+        );
         let hits =
             [state.limit_check().predict_session_limit_hit(&flow, now), nat.ok().and_then(|(_, hit)| hit)];
         // A limit that refuses the flow takes precedence over one that challenges or only logs it.

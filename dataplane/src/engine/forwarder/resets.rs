@@ -105,7 +105,9 @@ impl Forwarder {
         }
         let route: RouteResolution = ctx.best_route(&state.routes);
         let egress: Egress = generated_packet_egress(state, route)?;
-        let Some(mut tuple) = self.predict_nat_tuple(state, ctx, &egress, now) else { return Ok(()) };
+        let Some(mut tuple) = self.nat_selector().predict_nat_tuple(state, ctx, &egress, now) else {
+            return Ok(());
+        };
         if let Some(nat) = state.nat.nat_rules().filter(|_| !ctx.packet.is_v4) {
             tuple.src =
                 egress.zone.and_then(|zone| nat.prefix_nat_to_public(zone, tuple.src)).unwrap_or(tuple.src);

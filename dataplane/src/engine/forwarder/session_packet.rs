@@ -169,7 +169,7 @@ impl Forwarder {
     /// this mapping would arrive on another interface or not at all.
     #[inline(always)]
     fn keep_nat_mapping(&self, state: &mut ShardState, slot: SlotId, egress_port: PortId) -> bool {
-        self.is_nat_valid_on_egress(state, slot, egress_port)
+        self.nat_selector().is_nat_valid_on_egress(state, slot, egress_port)
             && state.nat.ensure_nat_mapping(
                 &mut state.sessions,
                 state.cluster_view.as_deref(),

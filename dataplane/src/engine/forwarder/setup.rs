@@ -162,29 +162,30 @@ impl Forwarder {
             return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
         }
         state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
-        let nat_reservation = match self.allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
-            Ok(reservation) => reservation,
-            Err(reason) => {
-                if reason == DropReason::NatPortsExhausted {
-                    state.admission().report_limit_hit(LimitHit::new(
-                        LimitKind::NatPortsExhausted,
-                        &flow,
-                        0,
-                        0,
-                    ));
-                    // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
-                    self.send_icmp_error(
-                        state,
-                        frame.data(),
-                        &ctx.packet,
-                        ctx.ingress_port,
-                        IcmpErrorKind::AdminProhibited,
-                        now,
-                    );
+        let nat_reservation =
+            match self.nat_selector().allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
+                Ok(reservation) => reservation,
+                Err(reason) => {
+                    if reason == DropReason::NatPortsExhausted {
+                        state.admission().report_limit_hit(LimitHit::new(
+                            LimitKind::NatPortsExhausted,
+                            &flow,
+                            0,
+                            0,
+                        ));
+                        // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
+                        self.send_icmp_error(
+                            state,
+                            frame.data(),
+                            &ctx.packet,
+                            ctx.ingress_port,
+                            IcmpErrorKind::AdminProhibited,
+                            now,
+                        );
+                    }
+                    return Err(Verdict::Drop(reason));
                 }
-                return Err(Verdict::Drop(reason));
-            }
-        };
+            };
         let nat_tuple = nat_reservation.as_ref().map(NatReservation::tuple);
         if new_flow_requires_ipsec(state, ctx, addressed, &hop, nat_tuple) {
             nat_reservation.iter().for_each(|reservation| state.nat.cancel_nat_reservation(reservation));
