@@ -98,7 +98,9 @@ impl Forwarder {
             return untracked;
         };
         let permitted: bool = state.policy().is_some_and(|policy| {
-            self.route_and_evaluate(state, policy, ctx, ctx.addressed(frame.data()), now, |_| {}).is_ok()
+            self.decider()
+                .route_and_evaluate(state, policy, ctx, ctx.addressed(frame.data()), now, |_| {})
+                .is_ok()
         });
         if permitted { verdict } else { untracked }
     }

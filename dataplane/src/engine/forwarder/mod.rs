@@ -121,10 +121,21 @@ struct NatSelector<'a> {
     gateway_binding: &'a Option<GatewayListenConfig>,
 }
 
+/// Decides on the first packet of a flow (`new_flow`). It changes nothing.
+struct FlowDecider<'a> {
+    nat: NatSelector<'a>,
+    is_policy_behind: bool,
+}
+
 impl Forwarder {
     #[inline(always)]
     fn nat_selector(&self) -> NatSelector<'_> {
         NatSelector { virtual_addresses: &self.virtual_addresses, gateway_binding: &self.gateway_binding }
+    }
+
+    #[inline(always)]
+    fn decider(&self) -> FlowDecider<'_> {
+        FlowDecider { nat: self.nat_selector(), is_policy_behind: self.is_policy_behind }
     }
 
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that

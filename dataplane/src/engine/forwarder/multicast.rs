@@ -342,7 +342,7 @@ impl Forwarder {
         for out_port in route.egress_ports.iter() {
             let Some(to_zone) = state.evaluator().leaf_zone(out_port) else { continue };
             let Some(policy) = state.policy() else { return DropReason::NoPolicy };
-            match self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone, out_port }) {
+            match self.decider().evaluate_rules(policy, ctx, FirstPacketEgress { to_zone, out_port }) {
                 Ok(decision) => self.count_rule_hit(&decision, now),
                 Err(refusal) => {
                     self.refuse_first_packet(state, frame, ctx, refusal, false, now);

@@ -2,13 +2,14 @@
 //! so forwarding and `explain` run the same code. Each step is reported to an observer, which forwarding leaves
 //! empty.
 
+use super::FlowDecider;
 use crate::addr::Addr;
 use crate::drops::DropReason;
+use crate::engine::ShardState;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::flow_steps::FlowStep;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
-use crate::engine::{Forwarder, ShardState};
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{PortId, RouteResolution, RouteScope, TUNNEL_PORT};
@@ -58,7 +59,7 @@ impl Refusal {
     }
 }
 
-impl Forwarder {
+impl FlowDecider<'_> {
     /// Decides on a packet without a session. `ctx` has the tuple after destination NAT, and `addressed` is the
     /// destination before any translation.
     #[inline]
@@ -73,7 +74,7 @@ impl Forwarder {
         if ctx.is_nat_undone || state.nat.is_snat_address(&state.routes, ctx.tuple.dst) {
             return Err(Refusal::NatAddress);
         }
-        if self.virtual_addresses.is_virtual_address(ctx.tuple.dst) {
+        if self.nat.virtual_addresses.is_virtual_address(ctx.tuple.dst) {
             return Err(Refusal::VirtualAddress);
         }
         if let Some(reason) = first_packet_drop_reason(state, ctx) {
@@ -131,7 +132,7 @@ impl Forwarder {
         }
         self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
             .ok()
-            .filter(|flow| self.nat_selector().keeps_source_address(state, ctx, flow, now))
+            .filter(|flow| self.nat.keeps_source_address(state, ctx, flow, now))
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.

@@ -76,7 +76,10 @@ impl Predictor<'_> {
             .with_dnat_tuple(state.new_flow_dnat_destination(ctx, now).map_or(ctx.tuple, |real| real.tuple));
         self.add_translation(ctx.tuple);
         let permitted: PermittedFlow =
-            match forwarder.decide_new_flow(state, ctx, received.dst, now, |step| self.steps.push(step)) {
+            match forwarder
+                .decider()
+                .decide_new_flow(state, ctx, received.dst, now, |step| self.steps.push(step))
+            {
                 Ok(permitted) => permitted,
                 Err(_)
                     if forwarder.virtual_addresses.is_virtual_address_ping(state.policy.as_deref(), ctx) =>

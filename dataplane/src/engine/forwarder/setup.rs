@@ -120,24 +120,25 @@ impl Forwarder {
         now: Now,
     ) -> Result<AdmittedFlow, Verdict> {
         let addressed: Addr = ctx.addressed(frame.data());
-        let permitted: PermittedFlow = match self.decide_new_flow(state, ctx, addressed, now, |_| {}) {
-            Ok(permitted) => permitted,
-            Err(refusal) => {
-                return Err(self
-                    .virtual_addresses
-                    .answer_virtual_address_ping(&mut state.on_link(), frame, ctx, now)
-                    .unwrap_or_else(|| {
-                        self.refuse_first_packet(
-                            state,
-                            frame,
-                            ctx,
-                            refusal,
-                            replaced_session_slot.is_none(),
-                            now,
-                        )
-                    }));
-            }
-        };
+        let permitted: PermittedFlow =
+            match self.decider().decide_new_flow(state, ctx, addressed, now, |_| {}) {
+                Ok(permitted) => permitted,
+                Err(refusal) => {
+                    return Err(self
+                        .virtual_addresses
+                        .answer_virtual_address_ping(&mut state.on_link(), frame, ctx, now)
+                        .unwrap_or_else(|| {
+                            self.refuse_first_packet(
+                                state,
+                                frame,
+                                ctx,
+                                refusal,
+                                replaced_session_slot.is_none(),
+                                now,
+                            )
+                        }));
+                }
+            };
         let nat_params: NatFlowParams = NatFlowParams::new(&permitted, replaced_session_slot);
         let PermittedFlow { route, hop, decision, pinhole_match } = permitted;
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };

@@ -3,6 +3,7 @@
 //! An interface may forward less than its link's MTU. The XDP program then passes only the beginning of a
 //! larger packet to the engine. Such a packet is always dropped, and never creates or changes a session.
 
+use super::FlowDecider;
 use crate::drops::DropReason;
 use crate::engine::forwarder::process::packet_context;
 use crate::engine::packet_context::PacketContext;
@@ -49,14 +50,16 @@ impl Forwarder {
             Ok(ctx) => ctx,
             Err(verdict) => return verdict,
         };
-        if has_session(state, &ctx, now) || self.is_new_flow_permitted(state, data, &ctx, now) {
+        if has_session(state, &ctx, now) || self.decider().is_new_flow_permitted(state, data, &ctx, now) {
             let kind: IcmpErrorKind =
                 IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
             self.send_icmp_error(state, data, &packet, port, kind, now);
         }
         Verdict::Drop(DropReason::TooBig)
     }
+}
 
+impl FlowDecider<'_> {
     /// Returns true if the packet's flow has a route, and the policy permits it as a new flow.
     fn is_new_flow_permitted(&self, state: &ShardState, data: &[u8], ctx: &PacketContext, now: Now) -> bool {
         let dnat_ctx: Option<PacketContext> = state
