@@ -1,5 +1,6 @@
 //! Egress lookup, and handling of packets that have no route or an unresolved next hop.
 
+use super::Transmitter;
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
@@ -55,10 +56,12 @@ impl Forwarder {
         hot.egress_ids[direction] = id.0;
         Ok(egress)
     }
+}
 
+impl Transmitter<'_> {
     /// Handles a failed egress lookup: waits for neighbour resolution, or drops the packet and sends an ICMP
     /// error where appropriate.
-    pub(in crate::engine) fn handle_egress_error(
+    pub(super) fn handle_egress_error(
         &mut self,
         state: &mut ShardState,
         data: &[u8],

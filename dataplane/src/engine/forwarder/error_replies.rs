@@ -1,5 +1,7 @@
 //! Generates rate-limited ICMP errors and TCP resets for the senders of dropped packets.
 
+use super::Transmitter;
+use super::virtual_addresses::VirtualAddressState;
 use crate::addr::{Addr, Mac};
 use crate::drops::DropReason;
 use crate::engine::limits::RateLimit;
@@ -26,9 +28,28 @@ impl ErrorReplyLimits {
 }
 
 impl Forwarder {
+    /// Counts a frame whose neighbour resolution failed, and sends ICMP host unreachable to its sender (RFC
+    /// 1812 section 5.2.7.1). The worker frees the frame.
+    pub fn handle_neighbour_failure<F: Frame>(&mut self, state: &mut ShardState, frame: &F, now: Now) {
+        state.count_drop(DropReason::NeighbourUnresolved);
+        self.report_drop_to_taps(state, frame, DropReason::NeighbourUnresolved);
+        if let Some(packet) = parse_without_undoing_nat(state, frame.data(), frame.port()) {
+            self.transmitter().send_icmp_error(
+                state,
+                frame.data(),
+                &packet,
+                frame.port(),
+                IcmpErrorKind::HostUnreachable,
+                now,
+            );
+        }
+    }
+}
+
+impl Transmitter<'_> {
     /// Answers a packet with a TCP RST or an ICMP unreachable, subject to the rate limit. Used for `reject`
     /// rules (J1) and for TCP segments that have no session.
-    pub(in crate::engine) fn send_reset_or_unreachable(
+    pub(super) fn send_reset_or_unreachable(
         &mut self,
         state: &mut ShardState,
         data: &[u8],
@@ -58,27 +79,10 @@ impl Forwarder {
         }
     }
 
-    /// Counts a frame whose neighbour resolution failed, and sends ICMP host unreachable to its sender (RFC
-    /// 1812 section 5.2.7.1). The worker frees the frame.
-    pub fn handle_neighbour_failure<F: Frame>(&mut self, state: &mut ShardState, frame: &F, now: Now) {
-        state.count_drop(DropReason::NeighbourUnresolved);
-        self.report_drop_to_taps(state, frame, DropReason::NeighbourUnresolved);
-        if let Some(packet) = parse_without_undoing_nat(state, frame.data(), frame.port()) {
-            self.send_icmp_error(
-                state,
-                frame.data(),
-                &packet,
-                frame.port(),
-                IcmpErrorKind::HostUnreachable,
-                now,
-            );
-        }
-    }
-
     /// Sends a rate-limited ICMP error out of the packet's ingress interface, to the neighbour that sent the
     /// packet (RFC 1812 section 4.3.2.8, RFC 4443 section 2.4 f). Sends nothing if neither the node nor a
     /// group on the interface has an address of the packet's family.
-    pub(in crate::engine) fn send_icmp_error(
+    pub(super) fn send_icmp_error(
         &mut self,
         state: &mut ShardState,
         data: &[u8],
@@ -92,7 +96,9 @@ impl Forwarder {
         let mut packet: Packet = *packet;
         packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
         let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
-        let Some(source) = self.icmp_error_source(&state.routes, &key, port, now) else { return };
+        let Some(source) = self.virtual_addresses.icmp_error_source(&state.routes, &key, port, now) else {
+            return;
+        };
         let limit: &mut RateLimit = match kind {
             IcmpErrorKind::FragmentationNeeded { .. } => &mut self.error_reply_limits.too_big,
             _ => &mut self.error_reply_limits.other_errors,
@@ -108,7 +114,9 @@ impl Forwarder {
             state.counters.icmp_errors_sent += 1;
         }
     }
+}
 
+impl VirtualAddressState {
     /// Returns the source address of an error to `key.dst`. This is the node's own address, unless only its group has
     /// one in the next hop's subnet. Providers would then filter the node's address, which is usually private.
     /// A private address never replaces a public one of the same interface.
@@ -125,7 +133,7 @@ impl Forwarder {
         // A link-local gateway does not show which subnet is valid beyond the link, but the destination does.
         let is_subnet_known: bool = hop.is_some() && !next_hop.is_ipv6_link_local();
         let target: Addr = if is_subnet_known { next_hop } else { key.dst };
-        let Some(shared) = self.virtual_addresses.nearest_address(port, target, now) else { return own };
+        let Some(shared) = self.nearest_address(port, target, now) else { return own };
         let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
         let own_on_link: Option<Addr> = own.filter(|own| is_on_link(*own));
         let is_own_valid: bool = match is_subnet_known {

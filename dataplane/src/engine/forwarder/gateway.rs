@@ -2,6 +2,7 @@
 //! addresses of its redundancy group, on the active node. These packets have no session and bypass the rules,
 //! because the gateway does its own access control.
 
+use super::Transmitter;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
@@ -130,13 +131,15 @@ impl Forwarder {
         if data.len() - ETHERNET_HEADER_LEN <= egress.mtu as usize {
             Verdict::Transmit(egress.port)
         } else if frame.port() == WIREGUARD_PORT {
-            self.handle_oversized_wireguard_packet(state, frame.data(), &egress)
+            self.transmitter().handle_oversized_wireguard_packet(state, frame.data(), &egress)
         } else {
             // This is a path MTU probe (RFC 8899). Dropping it shows the sender that the size is too large.
             Verdict::Drop(DropReason::TooBig)
         }
     }
+}
 
+impl Transmitter<'_> {
     /// Handles a WireGuard packet that exceeds the egress MTU as a router on the path would: fragments an
     /// IPv4 packet, and answers an IPv6 packet with "packet too big", after which the gateway fragments.
     #[cold]

@@ -80,8 +80,14 @@ impl Forwarder {
             return Verdict::Drop(DropReason::TooBig);
         }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);
-        let verdict =
-            self.forward_packet(state, frame, ctx, (slot, error_dir), &egress, nat_rewrite.as_ref());
+        let verdict = self.transmitter().forward_packet(
+            state,
+            frame,
+            ctx,
+            (slot, error_dir),
+            &egress,
+            nat_rewrite.as_ref(),
+        );
         // Keep a session that uses source NAT, because an ICMP error must not end a NAT mapping: the remote
         // host may be about to listen (RFC 4787, REQ-12).
         let uses_snat = state

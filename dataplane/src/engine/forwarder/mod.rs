@@ -127,6 +127,14 @@ struct FlowDecider<'a> {
     is_policy_behind: bool,
 }
 
+/// Rewrites packets for their egress, and generates fragments, ICMP errors and resets (`send`, `error_replies`, `resets`).
+struct Transmitter<'a> {
+    outbox: &'a mut PacketOutbox,
+    error_reply_limits: &'a mut error_replies::ErrorReplyLimits,
+    /// An ICMP error may come from a group's address.
+    virtual_addresses: &'a VirtualAddressState,
+}
+
 impl Forwarder {
     #[inline(always)]
     fn nat_selector(&self) -> NatSelector<'_> {
@@ -136,6 +144,12 @@ impl Forwarder {
     #[inline(always)]
     fn decider(&self) -> FlowDecider<'_> {
         FlowDecider { nat: self.nat_selector(), is_policy_behind: self.is_policy_behind }
+    }
+
+    #[inline(always)]
+    fn transmitter(&mut self) -> Transmitter<'_> {
+        let Forwarder { outbox, error_reply_limits, virtual_addresses, .. } = self;
+        Transmitter { outbox, error_reply_limits, virtual_addresses }
     }
 
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that

@@ -6,6 +6,7 @@
 //! the template. Every node of a cluster receives the packets, but only the template's owner forwards them
 //! (`docs/internals/multicast.md`).
 
+use super::Transmitter;
 use crate::addr::{Addr, Mac, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::ipsec::requires_ipsec;
@@ -111,7 +112,7 @@ impl Forwarder {
             Ok(found) => found,
             Err(reason) => return Verdict::Drop(reason),
         };
-        self.send_to_multicast_leaves(state, frame, &ctx, leaves)
+        self.transmitter().send_to_multicast_leaves(state, frame, &ctx, leaves)
     }
 
     /// Parses and validates a multicast frame and looks up its route. Returns a verdict as `Err` if the frame
@@ -352,7 +353,9 @@ impl Forwarder {
         }
         drop_reason
     }
+}
 
+impl Transmitter<'_> {
     /// Sends the packet to every leaf. The original frame goes to the last leaf that needs no fragmentation,
     /// and the worker makes copies for the others.
     fn send_to_multicast_leaves<F: Frame>(

@@ -92,7 +92,7 @@ impl Forwarder {
                 return false;
             }
             denial => {
-                self.revoke_session(
+                self.transmitter().revoke_session(
                     state,
                     slot,
                     denial.map_or(Action::Deny, |decision| decision.action),
@@ -176,7 +176,7 @@ impl Forwarder {
                 // A session that a peer owns stops forwarding here, but only the owner, which may be at
                 // another revision, ends it. Every sweep pass revisits the session, because this node may
                 // become the owner.
-                self.revoke_session(state, *slot, decision.action, RevocationTrigger::Sweep);
+                self.transmitter().revoke_session(state, *slot, decision.action, RevocationTrigger::Sweep);
             }
         }
     }

@@ -2,6 +2,7 @@
 //! endpoints get a reset that they will accept. Resets that answer a packet share a rate limit with the ICMP
 //! errors that the engine generates.
 
+use super::Transmitter;
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::ageing::{QueuedReset, ResetStep, RoutedReset};
@@ -47,32 +48,12 @@ impl Forwarder {
             && may_reject_sessionless(state)
             && policy_requires_reset(state, ctx)
         {
-            self.send_reset_or_unreachable(state, frame.data(), ctx, now);
+            self.transmitter().send_reset_or_unreachable(state, frame.data(), ctx, now);
             if let Err(Some(await_verdict)) = self.send_reset_to_receiver(state, ctx, now) {
                 return await_verdict;
             }
         }
         Verdict::Drop(reason)
-    }
-
-    /// Drops a packet to a public NAT address that has no session, such as a late reply. A mid-stream TCP
-    /// segment gets a reset if any rule uses `tcp_rst` or `reject` and this node is in sync. A SYN (as in a
-    /// port scan) never does.
-    #[cold]
-    pub(in crate::engine) fn drop_unmatched_nat_packet(
-        &mut self,
-        state: &mut ShardState,
-        data: &[u8],
-        ctx: &PacketContext,
-        now: Now,
-    ) -> Verdict {
-        let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
-        let policy_sends_resets =
-            state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
-        if is_midstream && policy_sends_resets && may_reject_sessionless(state) {
-            self.send_reset_or_unreachable(state, data, ctx, now);
-        }
-        Verdict::Drop(DropReason::NatMismatch)
     }
 
     /// Notifies the sender of a first packet that a rule rejects (J1). For a mid-stream segment, also resets
@@ -84,7 +65,7 @@ impl Forwarder {
         ctx: &PacketContext,
         now: Now,
     ) {
-        self.send_reset_or_unreachable(state, data, ctx, now);
+        self.transmitter().send_reset_or_unreachable(state, data, ctx, now);
         if !is_opening_packet(ctx) {
             let _ = self.send_reset_to_receiver(state, ctx, now);
         }
@@ -117,20 +98,82 @@ impl Forwarder {
             return Ok(());
         }
         let reset = TcpReset { tuple, seq: Some(segment.seq), ack: Some(segment.ack) };
-        self.send_reset(state, &reset, &egress, now);
+        self.transmitter().send_reset(state, &reset, &egress, now);
         // The sequence number of a keep-alive is one less than the receiver expects.
         if segment.payload_len <= 1 && segment.flags & tcp_flags::FIN == 0 {
             let next_seq_reset = TcpReset { seq: Some(segment.seq.wrapping_add(1)), ..reset };
-            self.send_reset(state, &next_seq_reset, &egress, now);
+            self.transmitter().send_reset(state, &next_seq_reset, &egress, now);
         }
         Ok(())
+    }
+
+    /// Like [`ShardState::clear_sessions_without_resets`], but resets the connections that would otherwise continue in reverse.
+    /// Stops early if the outbox is full.
+    pub fn clear_sessions(
+        &mut self,
+        state: &mut ShardState,
+        cursor: u32,
+        scan_max: u32,
+        filter: &SessionFilter,
+        now: Now,
+    ) -> (Option<u32>, u32) {
+        state.clear_sessions_after(cursor, scan_max, filter, now, &mut |state, slot| {
+            !would_be_readmitted_in_reverse(state, slot)
+                || self.transmitter().reset_both_endpoints(state, slot, RevocationTrigger::Sweep)
+        })
+    }
+
+    /// Fills the rest of the outbox with resets for sessions that have ended.
+    #[inline]
+    pub(super) fn send_queued_resets(&mut self, state: &mut ShardState) {
+        while self.outbox.free_packet_slots() > 0
+            && let Some(entry) = state.reset_queue.pop(state.clock)
+        {
+            if entry.is_confirmed
+                || self.virtual_addresses.is_exclusively_active() && self.is_active_for_all_groups(state)
+            {
+                self.transmitter().send_or_defer_reset(state, entry);
+            }
+        }
+    }
+
+    pub(super) fn is_active_for_all_groups(&self, state: &ShardState) -> bool {
+        state.policy().is_some_and(|policy| {
+            !policy.groups().is_empty()
+                && policy
+                    .groups()
+                    .iter()
+                    .all(|group| self.virtual_addresses.is_active_for_group(group.id, state.clock))
+        })
+    }
+}
+
+impl Transmitter<'_> {
+    /// Drops a packet to a public NAT address that has no session, such as a late reply. A mid-stream TCP
+    /// segment gets a reset if any rule uses `tcp_rst` or `reject` and this node is in sync. A SYN (as in a
+    /// port scan) never does.
+    #[cold]
+    pub(super) fn drop_unmatched_nat_packet(
+        &mut self,
+        state: &mut ShardState,
+        data: &[u8],
+        ctx: &PacketContext,
+        now: Now,
+    ) -> Verdict {
+        let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
+        let policy_sends_resets =
+            state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
+        if is_midstream && policy_sends_resets && may_reject_sessionless(state) {
+            self.send_reset_or_unreachable(state, data, ctx, now);
+        }
+        Verdict::Drop(DropReason::NatMismatch)
     }
 
     /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
     ///
     /// Resets both endpoints of a TCP connection if `action` is reject, or if the connection would otherwise
     /// continue in reverse. While the resets wait for a neighbour or the outbox, the session forwards nothing.
-    pub(in crate::engine) fn revoke_session(
+    pub(super) fn revoke_session(
         &mut self,
         state: &mut ShardState,
         slot: SlotId,
@@ -153,22 +196,6 @@ impl Forwarder {
         state.ending().end_session_with_claim(slot, EndReason::Denied, claim);
     }
 
-    /// Like [`ShardState::clear_sessions_without_resets`], but resets the connections that would otherwise continue in reverse.
-    /// Stops early if the outbox is full.
-    pub fn clear_sessions(
-        &mut self,
-        state: &mut ShardState,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-    ) -> (Option<u32>, u32) {
-        state.clear_sessions_after(cursor, scan_max, filter, now, &mut |state, slot| {
-            !would_be_readmitted_in_reverse(state, slot)
-                || self.reset_both_endpoints(state, slot, RevocationTrigger::Sweep)
-        })
-    }
-
     /// Resets a live connection regardless of the rate limit. Returns false if the caller must retry later.
     pub(super) fn reset_both_endpoints(
         &mut self,
@@ -182,30 +209,6 @@ impl Forwarder {
         let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return false };
         resets.iter().for_each(|(reset, egress)| self.queue_reset(state, reset, egress));
         true
-    }
-
-    /// Fills the rest of the outbox with resets for sessions that have ended.
-    #[inline]
-    pub(super) fn send_queued_resets(&mut self, state: &mut ShardState) {
-        while self.outbox.free_packet_slots() > 0
-            && let Some(entry) = state.reset_queue.pop(state.clock)
-        {
-            if entry.is_confirmed
-                || self.virtual_addresses.is_exclusively_active() && self.is_active_for_all_groups(state)
-            {
-                self.send_or_defer_reset(state, entry);
-            }
-        }
-    }
-
-    pub(super) fn is_active_for_all_groups(&self, state: &ShardState) -> bool {
-        state.policy().is_some_and(|policy| {
-            !policy.groups().is_empty()
-                && policy
-                    .groups()
-                    .iter()
-                    .all(|group| self.virtual_addresses.is_active_for_group(group.id, state.clock))
-        })
     }
 
     #[cold]

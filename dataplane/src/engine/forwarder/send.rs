@@ -1,9 +1,10 @@
 //! Packet egress: header rewriting, MSS clamping, fragmentation, and the TTL and MTU checks.
 
+use super::Transmitter;
 use super::prefix_nat::apply_prefix_translation;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::{Forwarder, Frame, ShardState, Verdict};
+use crate::engine::{Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::rewrite::NatRewrite;
 use crate::packet::{self, L4, Packet};
@@ -13,11 +14,11 @@ use crate::table::SlotId;
 use crate::time::Now;
 use tidegate_rules::TcpPolicy;
 
-impl Forwarder {
+impl Transmitter<'_> {
     /// Rewrites the frame's headers and counts it as forwarded. A packet that exceeds the egress MTU is
     /// fragmented if allowed. `nat_rewrite` holds the translated addresses and ports, or is `None` without
     /// NAT.
-    pub(in crate::engine) fn forward_packet<F: Frame>(
+    pub(super) fn forward_packet<F: Frame>(
         &mut self,
         state: &mut ShardState,
         frame: &mut F,
@@ -55,7 +56,7 @@ impl Forwarder {
 
     /// Fragments an IPv4 packet that is already rewritten for egress, and queues the fragments in the outbox
     /// (RFC 791 section 3.2).
-    pub(in crate::engine) fn send_fragments(
+    pub(super) fn send_fragments(
         &mut self,
         state: &mut ShardState,
         data: &[u8],
@@ -76,7 +77,7 @@ impl Forwarder {
 
     /// Drops a packet that exceeds the egress MTU and must not be fragmented, and sends an ICMP error (RFC
     /// 1191, RFC 8201).
-    pub(in crate::engine) fn reject_packet_exceeding_mtu(
+    pub(super) fn reject_packet_exceeding_mtu(
         &mut self,
         state: &mut ShardState,
         data: &[u8],
@@ -99,7 +100,7 @@ impl Forwarder {
     /// Sends ICMP Time Exceeded and returns a drop verdict if the TTL or hop limit expires here (RFC 1812
     /// section 5.3.1, RFC 4443 section 3.3). Otherwise returns `None`.
     #[inline]
-    pub(in crate::engine) fn reject_if_ttl_expired(
+    pub(super) fn reject_if_ttl_expired(
         &mut self,
         state: &mut ShardState,
         data: &[u8],

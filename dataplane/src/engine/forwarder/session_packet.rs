@@ -65,11 +65,11 @@ impl Forwarder {
         if egress.zone != Some(state.sessions.hot(slot).ingress_zones[direction.opposite()]) {
             return Verdict::Drop(DropReason::ZoneMismatch);
         }
-        if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {
+        if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return verdict;
         }
         if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
-            return self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
+            return self.transmitter().reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
         }
 
         // The packet must fit the connection's state.
@@ -97,8 +97,14 @@ impl Forwarder {
 
         // Forward the packet, and leave the next ones to the fast path if possible.
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);
-        let verdict =
-            self.forward_packet(state, frame, ctx, (slot, direction), &egress, nat_rewrite.as_ref());
+        let verdict = self.transmitter().forward_packet(
+            state,
+            frame,
+            ctx,
+            (slot, direction),
+            &egress,
+            nat_rewrite.as_ref(),
+        );
         if verdict == Verdict::Transmit(egress.port) {
             if track_result == TrackResult::NeedsAlg && direction == Direction::Reply && !egress.is_relay {
                 rewrite_ftp_server_address(&state.sessions, &state.nat, frame.data_mut(), ctx, slot);
@@ -160,7 +166,7 @@ impl Forwarder {
             error => {
                 let real = state.nat.tuple_with_real_addresses(&state.sessions, slot);
                 let key = route_key(&real, direction, Some(ctx.ingress_port));
-                self.handle_egress_error(state, frame.data(), ctx, &key, error, now)
+                self.transmitter().handle_egress_error(state, frame.data(), ctx, &key, error, now)
             }
         }
     }

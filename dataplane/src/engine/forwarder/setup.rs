@@ -88,9 +88,11 @@ impl Forwarder {
     ) -> Verdict {
         let reason: DropReason = refusal.drop_reason();
         match refusal {
-            Refusal::NatAddress => self.drop_unmatched_nat_packet(state, frame.data(), ctx, now),
+            Refusal::NatAddress => {
+                self.transmitter().drop_unmatched_nat_packet(state, frame.data(), ctx, now)
+            }
             Refusal::CannotOpen(_) => self.handle_sessionless_packet(state, frame, ctx, reason, now),
-            Refusal::Unroutable(_) => self.handle_egress_error(
+            Refusal::Unroutable(_) => self.transmitter().handle_egress_error(
                 state,
                 frame.data(),
                 ctx,
@@ -153,14 +155,27 @@ impl Forwarder {
         let (egress_id, egress) = match egress_for_route(&state.routes, route) {
             Ok(resolved) => resolved,
             Err(error) => {
-                return Err(self.handle_egress_error(state, frame.data(), ctx, &ctx.route_key(), error, now));
+                return Err(self.transmitter().handle_egress_error(
+                    state,
+                    frame.data(),
+                    ctx,
+                    &ctx.route_key(),
+                    error,
+                    now,
+                ));
             }
         };
-        if let Some(verdict) = self.reject_if_ttl_expired(state, frame.data(), ctx, now) {
+        if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return Err(verdict);
         }
         if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
-            return Err(self.reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now));
+            return Err(self.transmitter().reject_packet_exceeding_mtu(
+                state,
+                frame.data(),
+                ctx,
+                &egress,
+                now,
+            ));
         }
         state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
         let nat_reservation =
@@ -175,7 +190,7 @@ impl Forwarder {
                             0,
                         ));
                         // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
-                        self.send_icmp_error(
+                        self.transmitter().send_icmp_error(
                             state,
                             frame.data(),
                             &ctx.packet,
@@ -269,7 +284,14 @@ impl Forwarder {
             return verdict;
         }
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
-        self.forward_packet(state, frame, ctx, (slot, Direction::Original), &egress, nat_rewrite.as_ref())
+        self.transmitter().forward_packet(
+            state,
+            frame,
+            ctx,
+            (slot, Direction::Original),
+            &egress,
+            nat_rewrite.as_ref(),
+        )
     }
 
     /// Counts the rule hit for a denied packet, and logs and answers the packet as configured.

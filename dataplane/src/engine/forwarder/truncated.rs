@@ -53,7 +53,7 @@ impl Forwarder {
         if has_session(state, &ctx, now) || self.decider().is_new_flow_permitted(state, data, &ctx, now) {
             let kind: IcmpErrorKind =
                 IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
-            self.send_icmp_error(state, data, &packet, port, kind, now);
+            self.transmitter().send_icmp_error(state, data, &packet, port, kind, now);
         }
         Verdict::Drop(DropReason::TooBig)
     }

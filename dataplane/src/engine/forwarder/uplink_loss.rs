@@ -175,7 +175,7 @@ impl Forwarder {
         let connection_state: State = State::from_u8(state.sessions.hot(slot).connection_state);
         let needs_reset: bool =
             matches!(connection_state, State::SynReceived | State::Established | State::HalfClosed);
-        if needs_reset && !self.reset_both_endpoints(state, slot, trigger) {
+        if needs_reset && !self.transmitter().reset_both_endpoints(state, slot, trigger) {
             return false;
         }
         let claim = state.ownership().uplink_loss_claim(slot);

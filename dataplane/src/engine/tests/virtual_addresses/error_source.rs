@@ -37,7 +37,8 @@ fn errors_use_group_address_only_if_node_has_none_on_link() {
         let hop = NextHop { port: Some(OUT), gateway: Some(ip(gateway)), weight: 1, mtu: None };
         routes.add_route(default.parse().unwrap(), Route::Via(vec![hop]));
         let key = RouteKey::between(ip(lan_address), ip(remote), None);
-        let chosen = lab.engine.forwarder.icmp_error_source(&routes.build(), &key, OUT, lab.now);
+        let chosen =
+            lab.engine.forwarder.virtual_addresses.icmp_error_source(&routes.build(), &key, OUT, lab.now);
         assert_eq!(chosen, Some(ip(expected)), "{own:?} via {gateway}");
     }
 }
