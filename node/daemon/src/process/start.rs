@@ -35,6 +35,7 @@ use tidegate_policy::secrets::redact_lines;
 use tidegate_sync_net::cluster::{LocalClusterMember, MemberOptions};
 use tidegate_sync_net::identity::IdentityDirectory;
 use tidegate_sync_net::impair::SharedImpairment;
+use tidegate_workers::dataplane::XdpWorkers;
 use tidegate_xdp::keep_awake::KeepAwakeThreads;
 use tokio::runtime::{Handle, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -264,7 +265,7 @@ async fn next_incarnation(config: &Config, is_member: bool) -> Result<u32, Comma
 }
 
 async fn run_daemon(
-    mut config: Config,
+    config: Config,
     fail_closed_guard_status: GuardStatus,
     mut socket: ControlSocket,
     build_router: ControlRouterFn,
@@ -273,6 +274,55 @@ async fn run_daemon(
 ) -> Result<(), CommandFailure> {
     let mut signals = SignalHandlers::new()?;
     let mut tasks = JoinSet::new();
+    let (node, xdp, incarnation) =
+        start_node(config, fail_closed_guard_status, network_runtime, gateway_runtime, &mut tasks).await?;
+    let (stop, stopping) = watch::channel(false);
+    let mut servers: JoinSet<()> = start_servers(&node, &mut socket, build_router, stopping)?;
+    let (withdraw_tx, withdraw_rx) = watch::channel(false);
+    let ready_config = node.core.config.ready_file.clone();
+    let ready_file_task = ready_config.map(|ready_config| {
+        tokio::spawn(ready_file::maintain_ready_file(node.clone(), ready_config, withdraw_rx))
+    });
+    log_startup(&node);
+    let _awake = keep_cpus_awake(&node);
+    tasks.spawn(systemd::run_notifier(node.clone()).boxed());
+    // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
+    // priority.
+    let stop_reason = tokio::select! {
+        stop_reason = async {
+            let stop_reason = signals.wait_for_shutdown(&node, &mut tasks).await;
+            // Let routers move traffic away while this node still forwards and replicates.
+            withdraw_tx.send_replace(true);
+            OptionFuture::from(ready_file_task).await;
+            stop_reason
+        } => stop_reason,
+        () = replication::run_replication(node.core.clone(), node.replication.clone()) => TASK_EXITED_REASON,
+    };
+    withdraw_tx.send_replace(true);
+    tracing::info!(why = stop_reason, "stopping");
+    systemd::notify_stopping();
+    node.core.journal.record(JournalEvent::Stopping { cause: stop_reason.to_owned() });
+    stop.send_replace(true);
+    while servers.join_next().await.is_some() {}
+    leave_and_save(&node, incarnation, stop_reason != TASK_EXITED_REASON, &mut tasks).await;
+    // Dropping the last references closes the sockets and stops the threads. The XDP programs stay attached.
+    let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));
+    if tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, stopped).await.is_err() {
+        return Err(CommandFailure::error("the workers did not stop in time; the daemon is exiting anyway"));
+    }
+    drop(socket);
+    tracing::info!("stopped");
+    if stop_reason == TASK_EXITED_REASON { Err(CommandFailure::error(stop_reason)) } else { Ok(()) }
+}
+
+/// Opens the saved state, and starts the workers and the node's tasks. Also returns the incarnation of this run.
+async fn start_node(
+    mut config: Config,
+    fail_closed_guard_status: GuardStatus,
+    network_runtime: Handle,
+    gateway_runtime: Handle,
+    tasks: &mut JoinSet<()>,
+) -> Result<(Arc<Node>, Option<Arc<XdpWorkers>>, u32), CommandFailure> {
     let policy_store = Arc::new(PolicyStore::new(config.policy.clone()));
     let impairments = Arc::<SharedImpairment>::default();
     let listen_addresses = config.cluster.listen_addresses.clone();
@@ -302,13 +352,13 @@ async fn run_daemon(
         saved_sessions,
         gateway_runtime,
     };
-    let (node, xdp) = assemble_node(params, &mut tasks)?;
+    let (node, xdp) = assemble_node(params, tasks)?;
     if last_stop::take_sessions_on_peer(&node.core.config.cluster.state_directory) {
         node.replication.await_saved_sessions_of_peers();
     }
     node.core.membership.set_cluster(member_cluster);
     if let Some(saved) = member_sessions {
-        saved_sessions::spawn_member_restore(node.core.clone(), node.replication.clone(), saved, &mut tasks);
+        saved_sessions::spawn_member_restore(node.core.clone(), node.replication.clone(), saved, tasks);
     }
     let request_handler = control::member_routes::member_request_handler(&node);
     tasks.spawn(
@@ -323,36 +373,14 @@ async fn run_daemon(
     tasks.spawn(
         journal::run_membership_recorder(node.core.membership.clone(), node.core.journal.clone()).boxed(),
     );
-    let (stop, stopping) = watch::channel(false);
-    let mut servers: JoinSet<()> = start_servers(&node, &mut socket, build_router, stopping)?;
-    let (withdraw_tx, withdraw_rx) = watch::channel(false);
-    let ready_config = node.core.config.ready_file.clone();
-    let ready_file_task = ready_config.map(|ready_config| {
-        tokio::spawn(ready_file::maintain_ready_file(node.clone(), ready_config, withdraw_rx))
-    });
-    log_startup(&node);
-    let _awake = keep_cpus_awake(&node);
-    tasks.spawn(systemd::run_notifier(node.clone()).boxed());
-    // Replication starts on the main thread, which is not niced, because the heartbeat thread inherits its
-    // priority.
-    let stop_reason = tokio::select! {
-        stop_reason = async {
-            let stop_reason = signals.wait_for_shutdown(&node, &mut tasks).await;
-            // Let routers move traffic away while this node still forwards and replicates.
-            withdraw_tx.send_replace(true);
-            OptionFuture::from(ready_file_task).await;
-            stop_reason
-        } => stop_reason,
-        () = replication::run_replication(node.core.clone(), node.replication.clone()) => TASK_EXITED_REASON,
-    };
-    withdraw_tx.send_replace(true);
-    tracing::info!(why = stop_reason, "stopping");
-    systemd::notify_stopping();
-    node.core.journal.record(JournalEvent::Stopping { cause: stop_reason.to_owned() });
-    stop.send_replace(true);
-    while servers.join_next().await.is_some() {}
+    Ok((node, xdp, incarnation))
+}
+
+/// Hands the node's work to its peers, stops its tasks, and saves what the next run needs. `is_clean` is false after a
+/// task has failed.
+async fn leave_and_save(node: &Node, incarnation: u32, is_clean: bool, tasks: &mut JoinSet<()>) {
     // A file that has not been restored yet stays for the next start.
-    let may_save: bool = stop_reason != TASK_EXITED_REASON && !node.replication.cancel_restore().await;
+    let may_save: bool = is_clean && !node.replication.cancel_restore().await;
     node.redundancy.hand_over_groups().await;
     if let Some(cluster) = node.core.membership.cluster() {
         replication::release_nat_ports_at_shutdown(&cluster).await;
@@ -369,7 +397,7 @@ async fn run_daemon(
     node.core.address_lists.merge_files_at_shutdown(SHUTDOWN_STEP_TIMEOUT).await;
     let (directory, is_member) =
         (&node.core.config.cluster.state_directory, node.core.membership.cluster().is_some());
-    let is_clean_member_stop = is_member && !node.is_witness() && stop_reason != TASK_EXITED_REASON;
+    let is_clean_member_stop = is_member && !node.is_witness() && is_clean;
     if is_clean_member_stop && departure.as_ref().is_none_or(|it| it.awaits_saved_sessions) {
         last_stop::mark_sessions_on_peer(directory);
     }
@@ -380,14 +408,6 @@ async fn run_daemon(
     }
     node.load_history.save_at_shutdown().await;
     node.core.journal.flush();
-    // Dropping the last references closes the sockets and stops the threads. The XDP programs stay attached.
-    let stopped = tokio::task::spawn_blocking(move || drop((node, xdp)));
-    if tokio::time::timeout(SHUTDOWN_STEP_TIMEOUT, stopped).await.is_err() {
-        return Err(CommandFailure::error("the workers did not stop in time; the daemon is exiting anyway"));
-    }
-    drop(socket);
-    tracing::info!("stopped");
-    if stop_reason == TASK_EXITED_REASON { Err(CommandFailure::error(stop_reason)) } else { Ok(()) }
 }
 
 /// Starts the control server and, if configured, the metrics server. Both run until `stopping` becomes true.

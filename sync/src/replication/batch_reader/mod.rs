@@ -15,7 +15,7 @@ pub use dictionary::{MAX_LEARNED_NAMES_PER_PEER, NameTable, PeerNameTable};
 use super::comparison_message::{ComparisonMessage, RoundStep};
 use super::frame::FrameError;
 use super::message::{MAX_IDLE_QUERIES_PER_REQUEST, PolicyObjectKind, WireBatchItem, read_item, read_value};
-use super::record::{WireIdleQuery, WireSummary};
+use super::record::{WireClaim, WireDeletion, WireIdleQuery, WireSession, WireSummary};
 use super::shard::ReceivedBatchItem;
 use super::supplement::WireSupplement;
 use dictionary::NameDictionary;
@@ -24,7 +24,10 @@ use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::replica::SessionSummary;
 use tidegate_dataplane::time::Now;
-use validator::RecordValidator;
+use validator::{RecordValidator, validate_dual_stack_tuple, validate_ipv4_tuple, validate_ipv6_tuple};
+
+/// A record with the tuple that selects its shard, or the reason why it was rejected.
+type ValidatedRecord = Result<(Tuple, ReceivedBatchItem), RejectReason>;
 
 /// Configuration of a [`BatchReader`].
 #[derive(Clone, Copy, Debug)]
@@ -272,7 +275,7 @@ impl BatchReader {
         names: &mut dyn NameTable,
         shard_of: &dyn Fn(&Tuple) -> u16,
     ) -> Result<(), BatchReadError> {
-        let validated = match item {
+        let validated: ValidatedRecord = match item {
             WireBatchItem::Name { kind, number, text } => {
                 decoded.record_counts.names += 1;
                 let added_names = self.dictionary.define_name(kind, number, text, names);
@@ -313,7 +316,7 @@ impl BatchReader {
             WireBatchItem::ComparedSessions(step, sessions) => {
                 decoded.record_counts.others += sessions.len() as u64;
                 let validate = |_: &RecordValidator, wire: &WireSummary| {
-                    let tuple: Tuple = validator::validate_dual_stack_tuple(&wire.tuple)?;
+                    let tuple: Tuple = validate_dual_stack_tuple(&wire.tuple)?;
                     Ok((
                         shard_of(&tuple),
                         SessionSummary { id: wire.id.into(), tuple, state_flags: wire.state_flags },
@@ -345,16 +348,7 @@ impl BatchReader {
                 }
                 return Ok(());
             }
-            WireBatchItem::Supplement(wire) => {
-                decoded.record_counts.others += 1;
-                self.preceding_session.ok_or(RejectReason::InvalidSessionId).and_then(|(id, tuple)| {
-                    let supplement = wire.validate(&tuple).ok_or(match wire {
-                        WireSupplement::ReconnectingSyn { .. } => RejectReason::InvalidTcpState,
-                        _ => RejectReason::InvalidCounters,
-                    })?;
-                    Ok((tuple, ReceivedBatchItem::Supplement { id, tuple, supplement }))
-                })
-            }
+            WireBatchItem::Supplement(wire) => self.read_supplement(wire, decoded),
             WireBatchItem::IdleQueries { number, queries } => {
                 decoded.record_counts.idle_queries += queries.len() as u64;
                 let validate = |validator: &RecordValidator, wire: &WireIdleQuery| {
@@ -364,60 +358,20 @@ impl BatchReader {
                     ReceivedBatchItem::IdleQueries { number, queries }
                 });
             }
-            WireBatchItem::SessionV4(session) => {
-                decoded.record_counts.sessions += 1;
-                decoded.has_new_names |= self.dictionary.refresh_stale_mappings(
-                    &dictionary::zone_rule_and_application_ids(&session.header),
-                    names,
-                );
-                self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator.validate_session(
-                        validator::validate_ipv4_tuple(&session.tuple)?,
-                        &session,
-                        &self.dictionary,
-                    )
-                })
+            WireBatchItem::SessionV4(it) => {
+                self.read_session(validate_ipv4_tuple(&it.tuple), &it, decoded, names)
             }
-            WireBatchItem::SessionV6(session) => {
-                decoded.record_counts.sessions += 1;
-                decoded.has_new_names |= self.dictionary.refresh_stale_mappings(
-                    &dictionary::zone_rule_and_application_ids(&session.header),
-                    names,
-                );
-                self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator.validate_session(
-                        validator::validate_ipv6_tuple(&session.tuple)?,
-                        &session,
-                        &self.dictionary,
-                    )
-                })
+            WireBatchItem::SessionV6(it) => {
+                self.read_session(validate_ipv6_tuple(&it.tuple), &it, decoded, names)
             }
-            WireBatchItem::DeletionV4(deletion) => {
-                decoded.record_counts.deletions += 1;
-                self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator.validate_deletion(
-                        validator::validate_ipv4_tuple(&deletion.tuple)?,
-                        &deletion,
-                        None,
-                    )
-                })
+            WireBatchItem::DeletionV4(it) => {
+                self.read_deletion(validate_ipv4_tuple(&it.tuple), &it, None, decoded)
             }
-            WireBatchItem::ClaimedDeletion(deletion, claim) => {
-                decoded.record_counts.deletions += 1;
-                self.charge_record_to_rate_limit().and_then(|()| {
-                    let tuple: Tuple = validator::validate_dual_stack_tuple(&deletion.tuple)?;
-                    self.validator.validate_deletion(tuple, &deletion, Some(claim))
-                })
+            WireBatchItem::DeletionV6(it) => {
+                self.read_deletion(validate_ipv6_tuple(&it.tuple), &it, None, decoded)
             }
-            WireBatchItem::DeletionV6(deletion) => {
-                decoded.record_counts.deletions += 1;
-                self.charge_record_to_rate_limit().and_then(|()| {
-                    self.validator.validate_deletion(
-                        validator::validate_ipv6_tuple(&deletion.tuple)?,
-                        &deletion,
-                        None,
-                    )
-                })
+            WireBatchItem::ClaimedDeletion(it, claim) => {
+                self.read_deletion(validate_dual_stack_tuple(&it.tuple), &it, Some(claim), decoded)
             }
         };
         self.preceding_session = match &validated {
@@ -429,6 +383,44 @@ impl BatchReader {
             Err(reason) => decoded.rejected_by_reason[reason as usize] += 1,
         }
         Ok(())
+    }
+
+    #[inline]
+    fn read_session<A>(
+        &mut self,
+        tuple: Result<Tuple, RejectReason>,
+        session: &WireSession<A>,
+        decoded: &mut DecodedBatch,
+        names: &mut dyn NameTable,
+    ) -> ValidatedRecord {
+        decoded.record_counts.sessions += 1;
+        let ids = dictionary::zone_rule_and_application_ids(&session.header);
+        decoded.has_new_names |= self.dictionary.refresh_stale_mappings(&ids, names);
+        self.charge_record_to_rate_limit()?;
+        self.validator.validate_session(tuple?, session, &self.dictionary)
+    }
+
+    #[inline]
+    fn read_deletion<A>(
+        &mut self,
+        tuple: Result<Tuple, RejectReason>,
+        deletion: &WireDeletion<A>,
+        claim: Option<WireClaim>,
+        decoded: &mut DecodedBatch,
+    ) -> ValidatedRecord {
+        decoded.record_counts.deletions += 1;
+        self.charge_record_to_rate_limit()?;
+        self.validator.validate_deletion(tuple?, deletion, claim)
+    }
+
+    fn read_supplement(&self, wire: WireSupplement, decoded: &mut DecodedBatch) -> ValidatedRecord {
+        decoded.record_counts.others += 1;
+        let (id, tuple) = self.preceding_session.ok_or(RejectReason::InvalidSessionId)?;
+        let supplement = wire.validate(&tuple).ok_or(match wire {
+            WireSupplement::ReconnectingSyn { .. } => RejectReason::InvalidTcpState,
+            _ => RejectReason::InvalidCounters,
+        })?;
+        Ok((tuple, ReceivedBatchItem::Supplement { id, tuple, supplement }))
     }
 
     /// Charges one record against the rate limit.
