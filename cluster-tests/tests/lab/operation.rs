@@ -56,8 +56,10 @@ fn edits_are_applied_or_kept(node: LabMember<'_>) {
     };
     assert_eq!(edit("echo '# first' >>"), (Some(0), None));
     assert!(node.tidegate(&["policy", "history"]).unwrap().stdout.contains("ticket 42"));
-    let rival = format!("EDITOR='echo >>' {:?} 2>&1;", node.command(&["policy", "edit"]).unwrap());
-    for (editor, expected) in [("echo 'mine' >>".to_owned(), 2), (format!("{rival} echo '# mine' >>"), 1)] {
+    let concurrent_edit = format!("EDITOR='echo >>' {:?} 2>&1;", node.command(&["policy", "edit"]).unwrap());
+    for (editor, expected) in
+        [("echo 'mine' >>".to_owned(), 2), (format!("{concurrent_edit} echo '# mine' >>"), 1)]
+    {
         let (code, kept) = edit(&editor);
         assert_eq!(code, Some(expected));
         assert!(kept.unwrap().ends_with("mine\n"));

@@ -171,8 +171,11 @@ pub(super) fn decide<'a>(
     tables: &'a [RouteTable],
     key: &RouteKey,
 ) -> Option<Decision<'a>> {
-    let (mut found, mut rival, mut decided_selectors): (Option<Decision<'a>>, Option<Decision<'a>>, u64) =
-        (None, None, 0);
+    let (mut found, mut alternative, mut decided_selectors): (
+        Option<Decision<'a>>,
+        Option<Decision<'a>>,
+        u64,
+    ) = (None, None, 0);
     let mut depends_on_mark: bool = false;
     for rule in rules {
         let rule_match = rule.match_packet(key);
@@ -190,8 +193,8 @@ pub(super) fn decide<'a>(
         match if found.is_some() { Some(false) } else { rule.applies_if_unmarked(rule_match) } {
             Some(true) => found = Some(decision),
             Some(false) if !decision.leaves_the_ports() => depends_on_mark = true,
-            _ if rival.get_or_insert(decision).route() != decision.route() => {
-                return rival.map(Decision::refused);
+            _ if alternative.get_or_insert(decision).route() != decision.route() => {
+                return alternative.map(Decision::refused);
             }
             _ => {}
         }
@@ -205,8 +208,8 @@ pub(super) fn decide<'a>(
         it.leaves_the_ports()
             && (depends_on_mark || it.rule.transport.is_some() || it.rule.unsupported_selector_id.is_some())
     };
-    let rival = rival.filter(|it| it.route() != found.and_then(Decision::route));
-    found.filter(selects_tunnel).or(rival).map(Decision::refused).or(found)
+    let alternative = alternative.filter(|it| it.route() != found.and_then(Decision::route));
+    found.filter(selects_tunnel).or(alternative).map(Decision::refused).or(found)
 }
 
 /// Returns the tables of all rules that certainly match a packet, in order, up to the first such rule that

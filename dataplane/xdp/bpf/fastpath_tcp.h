@@ -27,7 +27,7 @@
 #define compiler_barrier() asm volatile("" ::: "memory")
 
 // Returns how far a sequence or acknowledgement number may lie behind the newest one: half of what the engine
-// allows. The other half covers segments that only the engine has seen; see `max_fast_path_lag` in
+// allows. The other half covers segments that only the engine has seen; see `max_fastpath_seq_lag` in
 // dataplane/src/session/tcp/window.rs.
 static __always_inline __s32 max_seq_lag(__u32 window)
 {

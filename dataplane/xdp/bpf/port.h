@@ -21,7 +21,7 @@
 // The length to which an oversized frame is truncated. It covers all that an ICMP error quotes.
 #define TRUNCATED_FRAME_LEN 1280
 
-// The order must match `Counter` in src/program/mod.rs.
+// The order must match `ProgramCounterIndex` in src/program/mod.rs.
 enum counter {
 	PASS_LOCAL,
 	PASS_ARP,

@@ -252,7 +252,7 @@ impl ProgramStats {
 pub struct FrameAudit {
     /// Frames allocated.
     pub allocated_frames: u32,
-    /// Distinct frames found. The sum of `free`, `lent`, `in_handover_rings` and `held`.
+    /// Distinct frames found. Without duplicates, this is the sum of the last four fields.
     pub distinct_frames_found: u32,
     /// Frames found more than once. A nonzero value means that a packet buffer has two owners.
     pub duplicate_frames_found: u32,

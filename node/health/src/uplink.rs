@@ -184,7 +184,7 @@ impl UplinkMonitor {
     }
 
     /// Decides after a reply whether the uplink is lossy. A gateway may limit its replies, so only targets can show that.
-    pub fn judge_loss(&mut self, has_targets: bool, now_us: u64) {
+    pub fn update_is_lossy(&mut self, has_targets: bool, now_us: u64) {
         let (lost, finished) = self.lost_and_finished_rounds(now_us);
         let is_clean: bool = finished >= ROUNDS_KEPT / 2 && 100 * lost <= LOSSY_UNTIL_PERCENT * finished;
         self.is_lossy = has_targets && (lost >= LOSSY_FROM_LOST_ROUNDS || self.is_lossy && !is_clean);
@@ -240,7 +240,7 @@ mod tests {
         let step = |_| {
             if let Some(sequence) = monitor.tick(0).filter(|_| answers()) {
                 monitor.record_reply(sequence, 1, 10, 700);
-                monitor.judge_loss(true, u64::MAX);
+                monitor.update_is_lossy(true, u64::MAX);
             }
             monitor.health()
         };
@@ -309,7 +309,7 @@ mod tests {
         let sequences: Vec<_> = (0..30 * TICKS_PER_S).filter_map(|_| monitor.tick(0)).collect();
         for sequence in sequences.last_chunk::<3>().unwrap() {
             monitor.record_reply(*sequence, 1, 10, 700);
-            monitor.judge_loss(true, u64::MAX);
+            monitor.update_is_lossy(true, u64::MAX);
         }
         assert_eq!(run(&mut monitor, 12, || true).pop(), Some(Up));
     }

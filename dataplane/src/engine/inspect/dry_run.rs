@@ -14,7 +14,7 @@ use tidegate_rules::{Action, Policy};
 pub struct PolicyDryRunResult {
     /// Sessions that the active policy permits, including replicas of other nodes' sessions.
     pub permitted_sessions: u64,
-    /// Breakdown of `sessions` by the rule that permitted each session.
+    /// Breakdown of `permitted_sessions` by the rule that permitted each session.
     pub permitted_sessions_by_rule: BTreeMap<RuleId, u64>,
     /// Sessions that the candidate policy would end, by the rule that permitted them.
     pub sessions_to_end_by_rule: BTreeMap<RuleId, u64>,

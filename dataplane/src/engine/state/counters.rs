@@ -14,7 +14,7 @@ pub struct EngineCounters {
     /// Sessions ended by this engine, indexed by [`EndReason`]. Deletions received from peers are not
     /// counted.
     pub sessions_ended_by_reason: [u64; EndReason::ALL.len()],
-    /// The subset of `ended` that was aged out before the normal timeout (J21).
+    /// The subset of `sessions_ended_by_reason` that was aged out before the normal timeout (J21).
     pub reaped_early: EarlyExpiryCounters,
     /// New sessions refused because the table was full (J14) or only reserved slots were free.
     pub creation_failures: u64,

@@ -303,8 +303,8 @@ impl ShardState {
         }
     }
 
-    /// Records that the session was re-evaluated against the policy without a packet. Sets `REEVALUATE`, so
-    /// that the next packet is still evaluated.
+    /// Records that the session was re-evaluated against the policy without a packet. Sets `NEEDS_REEVALUATION`,
+    /// so that the next packet is still evaluated.
     pub(in crate::engine) fn mark_evaluated_without_packet(&mut self, slot: SlotId) {
         let stamp = self.activation.stamp;
         let hot = self.sessions.hot_mut(slot);

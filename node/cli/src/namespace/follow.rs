@@ -3,7 +3,7 @@
 
 use super::check::{self, ProcessGroup};
 use super::netns::{Namespace, PARENT_GROUP, WAN_LINK};
-use super::restart::{PATIENCE, RestartBackoff, has_failed_to_connect};
+use super::restart::{FAILED_AFTER, RestartBackoff, has_failed_to_connect};
 use super::uplink;
 use crate::signals::ShutdownSignals;
 use rustix::process::Signal;
@@ -211,7 +211,7 @@ impl Follower<'_> {
                     passed_at = Instant::now();
                     self.set_state(ServiceState::Running, String::new());
                 }
-                Err(reason) if must_restart || passed_at.elapsed() >= PATIENCE => {
+                Err(reason) if must_restart || passed_at.elapsed() >= FAILED_AFTER => {
                     self.set_state(ServiceState::Failed, reason.clone());
                     if must_restart {
                         return reason;

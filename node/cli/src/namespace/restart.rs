@@ -4,9 +4,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A service counts as failed, and first restarts, after it has not worked for this long.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const FAILED_AFTER: Duration = Duration::from_secs(20);
 const DELAY_MAX: Duration = Duration::from_secs(3_600);
-/// The delay returns to `PATIENCE` after the service has worked for this long without a break.
+/// The delay returns to `FAILED_AFTER` after the service has worked for this long without a break.
 const STABLE_AFTER: Duration = Duration::from_secs(600);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT_AFTER_SILENCE: Duration = Duration::from_secs(600);
@@ -35,7 +35,7 @@ pub(super) struct RestartBackoff {
 
 impl RestartBackoff {
     pub(super) fn new(now: Instant) -> RestartBackoff {
-        RestartBackoff { delay: PATIENCE, waiting_since: now, failed_at: now }
+        RestartBackoff { delay: FAILED_AFTER, waiting_since: now, failed_at: now }
     }
 
     /// Records the result of a check. Returns true if the service must restart now.
@@ -50,7 +50,7 @@ impl RestartBackoff {
         if is_due {
             self.delay = DELAY_MAX.min(self.delay * 3);
         } else if now - self.failed_at >= STABLE_AFTER {
-            self.delay = PATIENCE;
+            self.delay = FAILED_AFTER;
         }
         is_due
     }

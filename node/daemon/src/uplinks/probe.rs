@@ -159,7 +159,7 @@ impl UplinkProbe {
                 core.neighbour_resolver.request_probe(port.id, hop.gateway.into());
                 if kernel.neighbour_macs.contains_key(&gateway) {
                     self.monitor.record_answer(self.settings.hold_s);
-                    self.monitor.judge_loss(false, self.now_us());
+                    self.monitor.update_is_lossy(false, self.now_us());
                 }
             }
         }
@@ -201,7 +201,7 @@ impl UplinkProbe {
                 (self.is_echo_outstanding, self.has_had_reply) = (false, true);
                 self.has_had_reply_to_own_address |= reply.is_to_own_address;
                 self.monitor.record_reply(reply.sequence, target, self.settings.hold_s, self.now_us());
-                self.monitor.judge_loss(!self.settings.targets.is_empty(), self.now_us());
+                self.monitor.update_is_lossy(!self.settings.targets.is_empty(), self.now_us());
             }
         }
     }

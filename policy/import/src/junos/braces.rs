@@ -13,7 +13,7 @@ struct BracesParser<'t> {
     position: ParsePosition,
     /// Stack of the enclosing parser positions, each with the line on which the nested block was opened.
     enclosing_blocks: Vec<(ParsePosition, u32)>,
-    /// The tokens of the current statement, which starts on `line`.
+    /// The tokens of the current statement, which starts on `statement_line_number`.
     statement_tokens: Vec<JunosToken<'t>>,
     statement_line_number: u32,
 }

@@ -143,9 +143,7 @@ impl NatWriter<'_, '_, '_, '_> {
                 }
                 Err(reason) => {
                     self.skip_destination_rule(&rule, &reason)?;
-                    table_state
-                        .skipped_rules_with_written_flag
-                        .extend(rule.matched_flows.has_ipv4().then_some((rule, false)));
+                    table_state.add_skipped_rule(rule);
                 }
             }
         }

@@ -44,12 +44,12 @@ type SkipReason = String;
 const NO_TRANSLATION_ADDRESS_KEYWORD: &str = "keep";
 
 /// Writes the NAT tables, and deny rules for flows whose NAT rules cannot be expressed.
-struct NatWriter<'w, 'a, 't, 'd> {
-    tree: &'a ConfigTree<'t>,
+struct NatWriter<'writer, 'tree, 'text, 'draft> {
+    tree: &'tree ConfigTree<'text>,
     /// The `security nat` node.
     nat_node: StatementId,
-    logical_interfaces: &'w LogicalInterfaces<'a>,
-    rule_writer: &'w mut RuleWriter<'a, 't, 'd>,
+    logical_interfaces: &'writer LogicalInterfaces<'tree>,
+    rule_writer: &'writer mut RuleWriter<'tree, 'text, 'draft>,
     arp_addresses: group::ArpAnsweredAddresses,
     /// Tidegate names of the source zones that have at least one permit rule.
     source_zones_with_permit_rules: BTreeSet<String>,
@@ -59,15 +59,28 @@ struct NatWriter<'w, 'a, 't, 'd> {
 #[derive(Default)]
 struct NatTableWriterState {
     name_allocator: NameAllocator,
-    /// The rules skipped so far, each with a flag that is true once its `keep` tables have been written.
-    skipped_rules_with_written_flag: Vec<(NatRule, bool)>,
+    skipped_rules: Vec<SkippedRule>,
+}
+
+struct SkippedRule {
+    rule: NatRule,
+    has_keep_tables: bool,
+}
+
+impl NatTableWriterState {
+    /// Remembers a skipped rule, so that later rules do not translate its flows. Only IPv4 is translated.
+    fn add_skipped_rule(&mut self, rule: NatRule) {
+        if rule.matched_flows.has_ipv4() {
+            self.skipped_rules.push(SkippedRule { rule, has_keep_tables: false });
+        }
+    }
 }
 
 /// Converts all of `security nat`. The security policies must already have been written.
-pub(super) fn write_nat<'a>(
-    rule_writer: &mut RuleWriter<'a, '_, '_>,
+pub(super) fn write_nat<'tree>(
+    rule_writer: &mut RuleWriter<'tree, '_, '_>,
     root: StatementId,
-    logical_interfaces: &LogicalInterfaces<'a>,
+    logical_interfaces: &LogicalInterfaces<'tree>,
 ) -> Result<(), ImportError> {
     let tree = rule_writer.tree;
     let Some(nat_node) = tree.find_active_path(root, &["security", "nat"]) else { return Ok(()) };
@@ -151,24 +164,24 @@ impl NatWriter<'_, '_, '_, '_> {
     ) -> Result<Vec<NatRule>, SkipReason> {
         check_nat_table_limit(table_count)?;
         let mut overlapping: Vec<_> = table_state
-            .skipped_rules_with_written_flag
+            .skipped_rules
             .iter_mut()
-            .filter(|(skipped, _)| skipped.matched_flows.overlaps(&rule.matched_flows))
+            .filter(|skipped| skipped.rule.matched_flows.overlaps(&rule.matched_flows))
             .collect();
-        let unwritten = overlapping.iter().filter(|(_, is_written)| !is_written);
+        let unwritten = overlapping.iter().filter(|skipped| !skipped.has_keep_tables);
         check_nat_table_limit(
-            table_count + unwritten.map(|(skipped, _)| count_tables(skipped)).sum::<usize>(),
+            table_count + unwritten.map(|skipped| count_tables(&skipped.rule)).sum::<usize>(),
         )?;
-        for (skipped, _) in overlapping.iter().filter(|(skipped, _)| skipped.inexact_match_reason.is_some()) {
+        for skipped in overlapping.iter().filter(|skipped| skipped.rule.inexact_match_reason.is_some()) {
             let difference = format!(
                 "this rule overlaps with the earlier rule {}, which was skipped. Flows that could match \
                  both rules stay untranslated",
-                skipped.name
+                skipped.rule.name
             );
             self.report_difference_from_junos(rule, rule.id, &difference);
         }
-        overlapping.retain_mut(|(_, is_written)| !std::mem::replace(is_written, true));
-        Ok(overlapping.into_iter().map(|(skipped, _)| skipped.clone()).collect())
+        overlapping.retain_mut(|skipped| !std::mem::replace(&mut skipped.has_keep_tables, true));
+        Ok(overlapping.into_iter().map(|skipped| skipped.rule.clone()).collect())
     }
 
     /// Returns the IPv4 `source` or `destination` list of a NAT table. The list is empty if it matches all

@@ -56,20 +56,20 @@ struct RuleSetContext {
     inexact_match_reason: Option<SkipReason>,
 }
 
-struct NatRuleReader<'w, 'a, 't, 'd> {
-    rule_writer: &'w mut RuleWriter<'a, 't, 'd>,
-    logical_interfaces: &'w LogicalInterfaces<'a>,
+struct NatRuleReader<'writer, 'tree, 'text, 'draft> {
+    rule_writer: &'writer mut RuleWriter<'tree, 'text, 'draft>,
+    logical_interfaces: &'writer LogicalInterfaces<'tree>,
     /// A separate resolver whose output is discarded. NAT tables list protocols and ports directly, so they
     /// need no applications.
-    applications: ApplicationResolver<'a, 't>,
+    applications: ApplicationResolver<'tree, 'text>,
 }
 
 /// Returns the static, destination and source NAT rules, in that order.
-pub(super) fn read_nat_rules<'a>(
-    rule_writer: &mut RuleWriter<'a, '_, '_>,
+pub(super) fn read_nat_rules<'tree>(
+    rule_writer: &mut RuleWriter<'tree, '_, '_>,
     root: StatementId,
     nat_node: StatementId,
-    logical_interfaces: &LogicalInterfaces<'a>,
+    logical_interfaces: &LogicalInterfaces<'tree>,
 ) -> [Vec<NatRule>; 3] {
     let applications = ApplicationResolver::new(rule_writer.tree, root, false, &mut DraftPolicy::default());
     let mut reader = NatRuleReader { rule_writer, logical_interfaces, applications };

@@ -31,7 +31,7 @@ pub(super) enum SnatTarget {
     Pool(SourceNatPool),
 }
 
-impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
+impl<'writer, 'tree> NatWriter<'writer, 'tree, '_, '_> {
     /// Resolves the action of a source NAT rule.
     pub(super) fn plan_source_nat(&mut self, rule: NatRule) -> SnatRuleWithTarget {
         let tree = self.tree;
@@ -100,9 +100,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
                 }
                 Err(reason) => {
                     self.report_skipped_rule(&rule, &reason, UNTRANSLATED_MESSAGE);
-                    table_state
-                        .skipped_rules_with_written_flag
-                        .extend(rule.matched_flows.has_ipv4().then(|| (rule.clone(), false)));
+                    table_state.add_skipped_rule(rule.clone());
                 }
             }
             self.import_host_address_base_approximately(&rule)?;
@@ -132,7 +130,7 @@ impl<'w, 'a> NatWriter<'w, 'a, '_, '_> {
     }
 
     /// Returns the IPv4 egress interfaces of a zone.
-    fn egress_interfaces(&self, zone: &str) -> Vec<(&'w str, &'w LogicalInterface<'a>)> {
+    fn egress_interfaces(&self, zone: &str) -> Vec<(&'writer str, &'writer LogicalInterface<'tree>)> {
         let units = self.logical_interfaces;
         units.in_zone(zone).filter(|(_, unit)| !unit.ipv4_disabled && unit.zone.is_some()).collect()
     }

@@ -147,7 +147,7 @@ impl World {
                 && fault.is_none_or(|it| it == Fault::LosesHalfOfProbes && sequence % 2 == 0)
             {
                 monitor.record_reply(sequence, 0, self.plan.keep_sessions.map_or(0, |_| HOLD_S), now_us);
-                monitor.judge_loss(self.plan.keep_sessions.is_some(), now_us);
+                monitor.update_is_lossy(self.plan.keep_sessions.is_some(), now_us);
             }
         }
         let health = self.monitors.each_ref().map(UplinkMonitor::health);
