@@ -4,6 +4,7 @@
 //! any address, so a flow that matches the last rule must first be checked against all the others.
 
 use std::fmt::{Display, Write as _};
+use strum::VariantArray;
 
 use tidegate_dataplane::splitmix;
 
@@ -18,7 +19,7 @@ const APPLICATION_COUNT: u32 = 200;
 pub const FIRST_APPLICATION_PORT: u16 = 1_000;
 
 /// The kind of rules in a generated policy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub enum PolicyShape {
     /// Source and destination are each an address set, a prefix or `any`, with equal probability. Most rules
     /// also name an application.
@@ -32,8 +33,7 @@ pub enum PolicyShape {
 }
 
 impl PolicyShape {
-    pub const ALL: [PolicyShape; 4] =
-        [PolicyShape::Mixed, PolicyShape::Prefixes, PolicyShape::Sets, PolicyShape::Servers];
+    pub const ALL: [PolicyShape; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the name used in reports.
     pub fn name(self) -> &'static str {

@@ -1,7 +1,9 @@
 //! Drop reasons of the VPN gateways.
 
+use strum::VariantArray;
+
 /// The reason why a tunnel packet or a WireGuard message was dropped.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub enum TunnelDropReason {
     /// The source address is not assigned to the client that sent the packet, or is outside the WireGuard
     /// peer's allowed prefixes (B1).
@@ -34,20 +36,7 @@ pub enum TunnelDropReason {
 
 impl TunnelDropReason {
     /// All variants, in discriminant order.
-    pub const ALL: [TunnelDropReason; 12] = [
-        TunnelDropReason::SourceNotAllowed,
-        TunnelDropReason::TargetNotAllowed,
-        TunnelDropReason::Malformed,
-        TunnelDropReason::WorkerQueueFull,
-        TunnelDropReason::NoTunnel,
-        TunnelDropReason::TooBig,
-        TunnelDropReason::AuthenticationFailed,
-        TunnelDropReason::Replayed,
-        TunnelDropReason::NoKeys,
-        TunnelDropReason::UnknownPeer,
-        TunnelDropReason::UnderLoad,
-        TunnelDropReason::ReassemblyFailed,
-    ];
+    pub const ALL: [TunnelDropReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the name used in reports and metrics.
     pub fn name(self) -> &'static str {

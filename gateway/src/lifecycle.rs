@@ -1,8 +1,10 @@
 //! The lifecycle state machine of a federation, which is a login shared by the apps on a device (B4 to B6,
 //! B9).
 
+use strum::VariantArray;
+
 /// The lifecycle state of a federation (shared login).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray)]
 pub enum LifecycleState {
     /// The first tunnel is not up yet.
     ShortLived,
@@ -35,12 +37,7 @@ pub enum LifecycleEvent {
 }
 
 impl LifecycleState {
-    pub const ALL: [LifecycleState; 4] = [
-        LifecycleState::ShortLived,
-        LifecycleState::Cached,
-        LifecycleState::Dormant,
-        LifecycleState::Destroyed,
-    ];
+    pub const ALL: [LifecycleState; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the state that follows `event`.
     pub fn next_state(self, event: LifecycleEvent) -> LifecycleState {

@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
+use strum::VariantArray;
 
 use super::{BgpSite, REMOTE_ADDRESSES};
 use crate::LabError;
@@ -16,7 +17,7 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Within this time, `follow-ready` repeats its command, and a node withdraws because of a difference.
 const REACTION_TIME: Duration = Duration::from_secs(6);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, VariantArray)]
 pub enum Fault {
     Drain,
     /// All routing daemons reload, and a host with an unroutable address sends a datagram.
@@ -28,8 +29,7 @@ pub enum Fault {
 }
 
 impl Fault {
-    pub const ALL: [Fault; 6] =
-        [Fault::Drain, Fault::Reload, Fault::SyncNetworkLoss, Fault::Restart, Fault::Kill, Fault::PowerLoss];
+    pub const ALL: [Fault; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the time for which new flows may fail.
     fn allowed_outage(self) -> Duration {

@@ -1,6 +1,7 @@
 //! The caller's specification of a lab.
 
 use serde::{Deserialize, Serialize};
+use strum::VariantArray;
 
 /// Maximum number of nodes in a lab.
 pub const MAX_NODES: u32 = 4;
@@ -65,7 +66,7 @@ pub struct LabSpec {
 }
 
 /// Initial routing of the client and server in a lab with several nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, VariantArray)]
 pub enum Routing {
     /// All traffic passes through the first node.
     Single,
@@ -78,7 +79,7 @@ pub enum Routing {
 }
 
 impl Routing {
-    pub const ALL: [Routing; 4] = [Routing::Single, Routing::Asymmetric, Routing::Ecmp, Routing::Virtual];
+    pub const ALL: [Routing; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the name used on the command line.
     pub fn name(self) -> &'static str {

@@ -17,6 +17,7 @@ use crate::model::{PolicyFile, Rule};
 use crate::objects::{AddressRef, ApplicationRef, ApplicationTerm, PortRange, ZoneRef};
 use ipnet::IpNet;
 use std::cmp::{Ordering, Reverse};
+use strum::VariantArray;
 
 /// An IPv4 prefix of at most this length is treated like `any` when rules are grouped.
 const BROAD_V4_PREFIX_LEN: u8 = 8;
@@ -39,7 +40,7 @@ pub(crate) struct RuleOrder {
 }
 
 /// A sort key for rules.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 enum RuleSortKey {
     Zones,
     Service,
@@ -48,8 +49,7 @@ enum RuleSortKey {
 }
 
 impl RuleSortKey {
-    const ALL: [RuleSortKey; 4] =
-        [RuleSortKey::Zones, RuleSortKey::Service, RuleSortKey::Source, RuleSortKey::Destination];
+    const ALL: [RuleSortKey; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 }
 
 impl RuleOrder {

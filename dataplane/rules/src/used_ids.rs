@@ -1,7 +1,9 @@
 //! Tracks the IDs of names and timeout classes that sessions use.
 
+use strum::VariantArray;
+
 /// The kind of policy object that a numeric ID in a session refers to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub enum PolicyObjectIdKind {
     Zone,
     Rule,
@@ -11,12 +13,7 @@ pub enum PolicyObjectIdKind {
 
 impl PolicyObjectIdKind {
     /// All kinds, in discriminant order.
-    pub const ALL: [PolicyObjectIdKind; 4] = [
-        PolicyObjectIdKind::Zone,
-        PolicyObjectIdKind::Rule,
-        PolicyObjectIdKind::Application,
-        PolicyObjectIdKind::TimeoutClass,
-    ];
+    pub const ALL: [PolicyObjectIdKind; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 }
 
 /// A bitmap of used IDs for each kind.

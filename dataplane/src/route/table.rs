@@ -5,6 +5,7 @@ use crate::addr::Addr;
 use ipnet::{IpNet, Ipv6Net};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
+use strum::VariantArray;
 
 /// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
 const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
@@ -90,7 +91,7 @@ impl RouteEntry {
 }
 
 /// How widely a route exposes its packets, from the narrowest scope to the widest.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, VariantArray)]
 pub enum RouteScope {
     /// No route is known to have led into the host's zone.
     #[default]
@@ -103,7 +104,7 @@ pub enum RouteScope {
 
 impl RouteScope {
     /// All scopes, indexed by discriminant.
-    pub const ALL: [RouteScope; 4] = [Self::Unknown, Self::Tunnel, Self::Specific, Self::Default];
+    pub const ALL: [RouteScope; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 }
 
 /// The result of a route lookup.

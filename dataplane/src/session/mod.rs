@@ -16,13 +16,15 @@ pub mod replica;
 pub mod tcp;
 pub mod uplink;
 
+use strum::VariantArray;
+
 pub use direction::Direction;
 
 /// The connection state, which `session list` shows and which selects the timeout class.
 ///
 /// It is stored in one byte of the session's hot cache line. It is never replicated: each node derives it
 /// from the per-direction tracking flags.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum State {
@@ -48,17 +50,7 @@ pub enum State {
 
 impl State {
     /// All states, indexed by discriminant.
-    pub const ALL: [State; 9] = [
-        State::OneWay,
-        State::Replied,
-        State::SynSent,
-        State::SynReceived,
-        State::Established,
-        State::HalfClosed,
-        State::TimeWait,
-        State::Closed,
-        State::Reset,
-    ];
+    pub const ALL: [State; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Converts a discriminant to a state. Returns `OneWay` if `n` is out of range.
     #[inline]
@@ -89,7 +81,7 @@ impl State {
 }
 
 /// The reason for deleting a session.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
 pub enum EndReason {
@@ -118,16 +110,7 @@ pub enum EndReason {
 
 impl EndReason {
     /// All reasons, indexed by discriminant.
-    pub const ALL: [EndReason; 8] = [
-        EndReason::Aged,
-        EndReason::Closed,
-        EndReason::Reset,
-        EndReason::Cleared,
-        EndReason::Denied,
-        EndReason::Superseded,
-        EndReason::UnacknowledgedByPeer,
-        EndReason::PathChanged,
-    ];
+    pub const ALL: [EndReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the stable external name of the reason.
     pub fn name(self) -> &'static str {

@@ -9,6 +9,7 @@ use crate::token::{FederationId, Seed, TlsExporterValue, Token};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use strum::VariantArray;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AuthGroup, GatewaySettings};
 
@@ -72,7 +73,7 @@ pub enum AdmissionError {
 }
 
 /// The reason why a reconnect token was rejected (B7). It is not disclosed to the client.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray)]
 pub enum TokenRefusal {
     /// The token is malformed or names a different app than the request, or its federation (shared login),
     /// app or authentication group does not exist.
@@ -93,15 +94,7 @@ pub enum TokenRefusal {
 }
 
 impl TokenRefusal {
-    pub const ALL: [TokenRefusal; 7] = [
-        TokenRefusal::Unknown,
-        TokenRefusal::BadSignature,
-        TokenRefusal::Replayed,
-        TokenRefusal::Expired,
-        TokenRefusal::CredentialsRevoked,
-        TokenRefusal::Disabled,
-        TokenRefusal::NoAddress,
-    ];
+    pub const ALL: [TokenRefusal; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the label used in metrics.
     pub fn name(self) -> &'static str {

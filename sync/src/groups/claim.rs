@@ -1,6 +1,7 @@
 //! Claims, which name the active node of a redundancy group, and their encoding in heartbeats.
 
 use super::SharingState;
+use strum::VariantArray;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 
@@ -24,7 +25,7 @@ pub struct ActiveNodeClaim {
 }
 
 /// The reason for a change of a group's active node.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, VariantArray)]
 pub enum ClaimReason {
     /// The group had no active node.
     #[default]
@@ -52,18 +53,7 @@ pub enum ClaimReason {
 
 impl ClaimReason {
     /// All variants, indexed by their wire value in heartbeats.
-    pub const ALL: [ClaimReason; 10] = [
-        ClaimReason::Vacant,
-        ClaimReason::ActiveNodeDown,
-        ClaimReason::MonitorsFailed,
-        ClaimReason::Priority,
-        ClaimReason::Operator,
-        ClaimReason::Forced,
-        ClaimReason::Drained,
-        ClaimReason::UnableToServe,
-        ClaimReason::HandoverFailed,
-        ClaimReason::ManualCleared,
-    ];
+    pub const ALL: [ClaimReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the name used in JSON and passed to the commands that run on a group change.
     pub fn name(self) -> &'static str {

@@ -2,6 +2,7 @@
 //! (`docs/internals/virtual-addresses.md#sharing-hosts`).
 
 use super::{ElectionClusterView, ElectionInputs, QuorumDecision};
+use strum::VariantArray;
 use tidegate_dataplane::group::{GroupId, HostSharing, SharingNodes};
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -11,7 +12,7 @@ use tidegate_dataplane::time::Now;
 const RECALL_MS: u64 = 4_000;
 
 /// Whether a node shares a group's hosts, or why it does not.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, VariantArray)]
 pub enum SharingState {
     /// The group balances no port, or the node is its active node.
     #[default]
@@ -27,16 +28,7 @@ pub enum SharingState {
 
 impl SharingState {
     /// All variants, indexed by their wire value in heartbeats.
-    pub const ALL: [SharingState; 8] = [
-        Self::Off,
-        Self::Sharing,
-        Self::Waiting,
-        Self::NotReady,
-        Self::NotInSync,
-        Self::NoContact,
-        Self::PriorityZero,
-        Self::AcceptedDifference,
-    ];
+    pub const ALL: [SharingState; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the code and the description of what keeps a standby from sharing.
     pub fn obstacle(self) -> Option<(&'static str, &'static str)> {

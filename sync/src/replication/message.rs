@@ -21,6 +21,7 @@ use super::record::{
 };
 use super::supplement::WireSupplement;
 use bincode::{Decode, Encode};
+use strum::VariantArray;
 use zerocopy::IntoBytes;
 
 /// Maximum length of a name. A rule's name consists of three policy names and two slashes.
@@ -30,7 +31,9 @@ pub const MAX_IDLE_QUERIES_PER_REQUEST: usize = 256;
 
 /// The reason for a resync. Each variant states which side detects the need: the sender of the sessions, or
 /// their receiver.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, serde::Serialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, serde::Serialize, VariantArray,
+)]
 #[serde(rename_all = "snake_case")]
 pub enum ResyncReason {
     /// Sender: this is the first link to the peer's incarnation, or the link was down for too long.
@@ -56,17 +59,7 @@ pub enum ResyncReason {
 }
 
 impl ResyncReason {
-    pub const ALL: [ResyncReason; 9] = [
-        ResyncReason::Joined,
-        ResyncReason::LogOverrun,
-        ResyncReason::PreviousResyncInterrupted,
-        ResyncReason::InSyncViewsDiffered,
-        ResyncReason::SessionOriginNodeDied,
-        ResyncReason::CapacityRestored,
-        ResyncReason::Stalled,
-        ResyncReason::Partitioned,
-        ResyncReason::Operator,
-    ];
+    pub const ALL: [ResyncReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns true if this node is missing records and must request the resync from the peer
     /// ([`ReceiverFeedback::ResyncRequest`]). Returns false if this node must send the resync.
@@ -134,7 +127,7 @@ pub(super) fn bincode_config() -> impl bincode::config::Config {
 }
 
 /// The kind of policy object that a name refers to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 #[repr(u8)]
 pub(super) enum PolicyObjectKind {
     Zone = 0,
@@ -143,8 +136,7 @@ pub(super) enum PolicyObjectKind {
 }
 
 impl PolicyObjectKind {
-    pub(super) const ALL: [PolicyObjectKind; 3] =
-        [PolicyObjectKind::Zone, PolicyObjectKind::Rule, PolicyObjectKind::Application];
+    pub(super) const ALL: [PolicyObjectKind; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 }
 
 /// An item of a batch, in its wire representation.

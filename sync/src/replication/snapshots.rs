@@ -5,14 +5,16 @@
 use super::batch_writer::BatchWriter;
 use super::comparison_message::{ComparisonMessage, RepairStep, RoundStep};
 use super::heartbeat::{Heartbeat, HeartbeatHeader, HeartbeatTimers, MAX_SENT_HEARTBEAT_BYTES, SeenPeer};
+use super::message::PolicyObjectKind;
 use super::supplement::WireSupplement;
 use super::{ReceiverFeedback, ResyncReason};
 use crate::format::Format;
-use crate::groups::{ActiveNodeClaim, ClaimReason, GroupAdvert};
+use crate::groups::{ActiveNodeClaim, ClaimReason, GroupAdvert, SharingState};
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::names::NameRegistry;
+use tidegate_dataplane::route::RouteScope;
 use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::{DirectionState, SessionId};
@@ -289,4 +291,22 @@ fn snapshot_of_replication_messages() {
     ];
     snapshot.add_bytes("TCP state bits", &track_flags);
     snapshot.check();
+}
+
+/// The snapshots name the numbers of the other enums.
+#[test]
+fn wire_numbers_stay() {
+    assert_eq!(
+        SharingState::ALL.map(|it| format!("{it:?}={}", it as u8)).join(" "),
+        "Off=0 Sharing=1 Waiting=2 NotReady=3 NotInSync=4 NoContact=5 PriorityZero=6 \
+             AcceptedDifference=7"
+    );
+    assert_eq!(
+        PolicyObjectKind::ALL.map(|it| format!("{it:?}={}", it as u8)).join(" "),
+        "Zone=0 Rule=1 Application=2"
+    );
+    assert_eq!(
+        RouteScope::ALL.map(|it| format!("{it:?}={}", it as u8)).join(" "),
+        "Unknown=0 Tunnel=1 Specific=2 Default=3"
+    );
 }

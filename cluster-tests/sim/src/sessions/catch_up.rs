@@ -5,6 +5,7 @@ use super::flows::FlowKind;
 use super::oracle::SessionViolation;
 use super::routing::SimRouting;
 use super::world::{SessionSimEvent, SessionWorld};
+use strum::VariantArray;
 
 const SESSIONS: u64 = 8_000;
 const SESSIONS_PER_STEP: u64 = 100;
@@ -14,7 +15,7 @@ const SESSION_BYTES: u64 = 170;
 const OVERHEAD_MS: u64 = 3_000;
 
 /// The reason why a node has to catch up.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub(super) enum Absence {
     Restart,
     Stall,
@@ -25,8 +26,7 @@ pub(super) enum Absence {
 }
 
 impl Absence {
-    pub(super) const ALL: [Absence; 5] =
-        [Absence::Restart, Absence::Stall, Absence::LongStall, Absence::Partition, Absence::LongPartition];
+    pub(super) const ALL: [Absence; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 }
 
 impl SessionWorld {

@@ -1,7 +1,9 @@
 //! FTP ALG counters.
 
+use strum::VariantArray;
+
 /// The reason why the FTP ALG refused to open a pinhole for an announced data connection.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 #[repr(u8)]
 pub enum AlgRefusal {
     /// The announced address is not that of the host that announced it, so the connection would go to a third
@@ -20,13 +22,7 @@ pub enum AlgRefusal {
 
 impl AlgRefusal {
     /// All reasons, in discriminant order.
-    pub const ALL: [AlgRefusal; 5] = [
-        AlgRefusal::ThirdParty,
-        AlgRefusal::LowPort,
-        AlgRefusal::Malformed,
-        AlgRefusal::LimitReached,
-        AlgRefusal::ClientBehindNat,
-    ];
+    pub const ALL: [AlgRefusal; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the reason's stable external name.
     pub fn name(self) -> &'static str {

@@ -10,6 +10,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use strum::VariantArray;
 use tidegate_gateway::federation::TunnelId;
 use tidegate_gateway::federations::{
     AdmissionError, AdmissionRandomValues, AdmissionRequest, AdmittedClient, TokenRefusal,
@@ -33,7 +34,7 @@ use tidegate_util::lock;
 const MIN_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// An authentication method.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub(super) enum AuthMethod {
     Password,
     Certificate,
@@ -42,8 +43,7 @@ pub(super) enum AuthMethod {
 }
 
 impl AuthMethod {
-    pub(super) const ALL: [AuthMethod; 4] =
-        [AuthMethod::Password, AuthMethod::Certificate, AuthMethod::Token, AuthMethod::Radius];
+    pub(super) const ALL: [AuthMethod; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     pub(super) fn name(self) -> &'static str {
         match self {

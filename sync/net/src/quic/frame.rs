@@ -6,6 +6,7 @@
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, ReadExactError, RecvStream, SendStream, WriteError};
+use strum::VariantArray;
 
 /// The version of the header format. All other versions are negotiated in the hello exchange.
 const HEADER_VERSION: u8 = 1;
@@ -13,7 +14,7 @@ const HEADER_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 6;
 
 /// The type of a message or stream.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub(crate) enum MessageKind {
     /// The first message on a connection between members.
     Hello,
@@ -42,24 +43,11 @@ pub(crate) enum MessageKind {
 }
 
 impl MessageKind {
-    const ALL: [MessageKind; 12] = [
-        MessageKind::Hello,
-        MessageKind::HelloResponse,
-        MessageKind::Request,
-        MessageKind::Response,
-        MessageKind::Raft,
-        MessageKind::Bulk,
-        MessageKind::Join,
-        MessageKind::JoinResponse,
-        MessageKind::ApiRequest,
-        MessageKind::ApiResponse,
-        MessageKind::BackdateRequest,
-        MessageKind::BackdateResponse,
-    ];
+    const ALL: [MessageKind; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     pub(crate) fn wire_number(self) -> u8 {
         // Wire numbers start at 1 and must never be reassigned.
-        MessageKind::ALL.iter().position(|kind| *kind == self).map_or(0, |at| at as u8 + 1)
+        self as u8 + 1
     }
 
     fn from_wire_number(number: u8) -> Option<Self> {
@@ -245,5 +233,15 @@ mod tests {
         assert!(matches!(parse_header([1, 0, 0, 0, 0, 0]), Err(MessageError::UnknownKind(0))));
         assert!(matches!(parse_header([1, 99, 0, 0, 0, 0]), Err(MessageError::UnknownKind(99))));
         assert!(matches!(encode_message(MessageKind::Hello, &[0; 5_000]), Err(MessageError::TooLong { .. })));
+    }
+
+    #[test]
+    fn wire_numbers_stay() {
+        let numbers = MessageKind::ALL.map(|kind| format!("{kind:?}={}", kind.wire_number()));
+        assert_eq!(
+            numbers.join(" "),
+            "Hello=1 HelloResponse=2 Request=3 Response=4 Raft=5 Bulk=6 Join=7 JoinResponse=8 ApiRequest=9 \
+             ApiResponse=10 BackdateRequest=11 BackdateResponse=12"
+        );
     }
 }

@@ -90,6 +90,7 @@ impl Hello {
 
 /// The reason code in a hello refusal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(test, derive(strum::EnumIter))]
 pub(crate) enum HelloRefusalCode {
     /// The two nodes have no compatible version.
     VersionMismatch,
@@ -277,5 +278,16 @@ mod tests {
         }
         assert!(Hello::split_off_version_range(&[1, 0, 1]).is_err());
         assert!(Hello::decode(&[0; 10]).is_err());
+    }
+
+    #[test]
+    fn wire_numbers_stay() {
+        let codes = <HelloRefusalCode as strum::IntoEnumIterator>::iter();
+        let numbers: Vec<_> = codes.map(|code| format!("{code:?}={}", code.wire_number())).collect();
+        assert_eq!(
+            numbers.join(" "),
+            "VersionMismatch=1 UnknownNode=2 Removed=3 Fenced=4 StoreMismatch=5 DuplicateProcess=6 \
+             IdentityMismatch=7 ResponderNotMember=8 Other(0)=0"
+        );
     }
 }

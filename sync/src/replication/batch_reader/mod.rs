@@ -19,6 +19,7 @@ use super::record::{WireClaim, WireDeletion, WireIdleQuery, WireSession, WireSum
 use super::shard::ReceivedBatchItem;
 use super::supplement::WireSupplement;
 use dictionary::NameDictionary;
+use strum::VariantArray;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::session::record::SessionId;
@@ -59,7 +60,7 @@ impl BatchReaderConfig {
 const TYPICAL_RECORD_BYTES: usize = 96;
 
 /// The reason that a record from a peer was rejected.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, VariantArray)]
 #[repr(u8)]
 pub enum RejectReason {
     /// The addresses, ports or protocol cannot occur in a forwarded packet.
@@ -87,18 +88,7 @@ pub enum RejectReason {
 
 impl RejectReason {
     /// All variants, in discriminant order.
-    pub const ALL: [RejectReason; 10] = [
-        RejectReason::InvalidTuple,
-        RejectReason::InvalidName,
-        RejectReason::NameTableFull,
-        RejectReason::InvalidAge,
-        RejectReason::InvalidSessionId,
-        RejectReason::InvalidTcpState,
-        RejectReason::InvalidCounters,
-        RejectReason::UnknownDeletionReason,
-        RejectReason::RateLimited,
-        RejectReason::InvalidUplink,
-    ];
+    pub const ALL: [RejectReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the stable, externally visible name of the reason.
     pub fn name(self) -> &'static str {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::route::{BackupHop, RouteDetails, TableId};
 use ipnet::IpNet;
+use strum::VariantArray;
 
 const LAN: PortId = IN;
 pub(super) const WAN1: PortId = OUT;
@@ -26,7 +27,7 @@ pub(super) enum ZoneLayout {
 }
 
 /// A directly connected host or router. Tests identify the next hop of a frame by its MAC address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
 pub(super) enum Neighbour {
     /// Any host on the LAN.
     Lan,
@@ -43,7 +44,7 @@ pub(super) enum Neighbour {
 }
 
 impl Neighbour {
-    const ALL: [Neighbour; 6] = [Lan, ProviderA, ProviderASpare, ProviderB, ProviderC, Modem];
+    const ALL: [Neighbour; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
 
     /// Returns the neighbour that receives a frame sent on `port`, or `None` if no neighbour there does.
     pub(super) fn receiving(port: PortId, frame: &[u8]) -> Option<Neighbour> {
