@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 pub mod files;
+pub mod log_rate_limit;
 pub mod pending_writes;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

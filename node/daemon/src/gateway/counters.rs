@@ -1,11 +1,10 @@
 //! Authentication counters of the gateway, and rate limits for logging refusals.
 
 use super::authentication::AuthMethod;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tidegate_gateway::federations::TokenRefusal;
-use tidegate_util::lock;
+use tidegate_util::log_rate_limit::LogRateLimiter;
 
 /// Maximum log lines per second and reason that unauthenticated clients can cause with refused tokens. The
 /// limit for logins is higher, because those lines contain user names that the operator wants to see.
@@ -13,24 +12,23 @@ const REFUSED_TOKEN_LOGS_PER_S: u32 = 1;
 const REFUSED_LOGIN_LOGS_PER_S: u32 = 50;
 
 /// The gateway's counters, except those for packets.
-#[derive(Default)]
 pub(super) struct GatewayCounters {
     /// Accepted and refused authentications, indexed by method.
     authentication_counts: [[AtomicU64; 2]; AuthMethod::ALL.len()],
     refused_token_counts: [AtomicU64; TokenRefusal::ALL.len()],
-    /// Log rate limits for refused tokens, by reason.
-    refused_token_log_limiters: Mutex<[LogRateLimiter; TokenRefusal::ALL.len()]>,
-    /// Log rate limits for refused logins, by method.
-    login_log_limiters: Mutex<[LogRateLimiter; AuthMethod::ALL.len()]>,
+    token_log_limiter: LogRateLimiter,
+    login_log_limiter: LogRateLimiter,
 }
 
-/// Rate limit state for one kind of log line.
-#[derive(Clone, Copy, Default)]
-struct LogRateLimiter {
-    /// The start of the current one-second window, and the number of lines logged in it.
-    window_start_and_line_count: Option<(Instant, u32)>,
-    /// The event count when the last line was logged.
-    event_count_at_last_line: u64,
+impl Default for GatewayCounters {
+    fn default() -> GatewayCounters {
+        GatewayCounters {
+            authentication_counts: Default::default(),
+            refused_token_counts: Default::default(),
+            token_log_limiter: LogRateLimiter::per_second(REFUSED_TOKEN_LOGS_PER_S),
+            login_log_limiter: LogRateLimiter::per_second(REFUSED_LOGIN_LOGS_PER_S),
+        }
+    }
 }
 
 impl GatewayCounters {
@@ -42,23 +40,14 @@ impl GatewayCounters {
     /// Counts a refused reconnect token. Returns the number of refusals that the next log line covers, or
     /// `None` if logging is rate-limited.
     pub(super) fn count_refused_token(&self, reason: TokenRefusal, now: Instant) -> Option<u64> {
-        let count = self.refused_token_counts[reason as usize].fetch_add(1, Ordering::Relaxed) + 1;
-        lock(&self.refused_token_log_limiters)[reason as usize].try_acquire_log_line(
-            count,
-            REFUSED_TOKEN_LOGS_PER_S,
-            now,
-        )
+        self.refused_token_counts[reason as usize].fetch_add(1, Ordering::Relaxed);
+        self.token_log_limiter.try_acquire(reason.name(), now).map(|suppressed| suppressed + 1)
     }
 
     /// Returns the number of refused logins that the next log line covers, or `None` if logging is
-    /// rate-limited. The caller must already have counted the refusal with `count_authentication`.
+    /// rate-limited.
     pub(super) fn admit_refused_login_log_line(&self, method: AuthMethod, now: Instant) -> Option<u64> {
-        let count = self.authentication_counts[method as usize][1].load(Ordering::Relaxed);
-        lock(&self.login_log_limiters)[method as usize].try_acquire_log_line(
-            count,
-            REFUSED_LOGIN_LOGS_PER_S,
-            now,
-        )
+        self.login_log_limiter.try_acquire(method.name(), now).map(|suppressed| suppressed + 1)
     }
 
     /// Returns the method, result and count of each authentication counter.
@@ -78,25 +67,10 @@ impl GatewayCounters {
     }
 }
 
-impl LogRateLimiter {
-    /// Returns the number of events that the next line covers, or `None` if the limit for this second is
-    /// reached.
-    fn try_acquire_log_line(&mut self, count: u64, lines_max: u32, now: Instant) -> Option<u64> {
-        let current_window = self
-            .window_start_and_line_count
-            .filter(|(at, _)| now.saturating_duration_since(*at) < Duration::from_secs(1));
-        let (at, lines) = current_window.unwrap_or((now, 0));
-        if lines >= lines_max {
-            return None;
-        }
-        self.window_start_and_line_count = Some((at, lines + 1));
-        Some(count.saturating_sub(std::mem::replace(&mut self.event_count_at_last_line, count)).max(1))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     /// Fails if unauthenticated clients can flood the log, or if suppressed refusals are never reported.
     #[test]

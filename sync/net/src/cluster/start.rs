@@ -9,7 +9,7 @@ use super::{
 };
 use crate::clock::time_since_system_boot;
 use crate::identity::{IdentityDirectory, MemberIdentity};
-use crate::member::counters::{AtomicConnectionCounters, LogRateLimiter};
+use crate::member::counters::AtomicConnectionCounters;
 use crate::member::digest::StateDigestCache;
 use crate::member::exclusion_marker;
 use crate::member::input::RaftInput;
@@ -27,11 +27,14 @@ use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::{Duration, Instant};
 use tidegate_sync::cluster::ClusterState;
 use tidegate_sync::raft::RaftStatus;
+use tidegate_util::log_rate_limit::LogRateLimiter;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// Minimum interval between rate-limited log messages on the same subject.
 const LOG_RATE_LIMIT_INTERVAL: Duration = Duration::from_secs(30);
+/// The limit for all subjects together, because unauthenticated peers can generate any number of them.
+const LOG_LINES_PER_INTERVAL_MAX: u32 = 100;
 
 /// Polling interval for the commit-confirm deadline while a revision awaits confirmation.
 const COMMIT_CONFIRM_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -157,7 +160,7 @@ fn build_shared_state(
         tls_membership,
         endpoints: OnceLock::new(),
         counters: AtomicConnectionCounters::default(),
-        log_limiter: LogRateLimiter::new(LOG_RATE_LIMIT_INTERVAL),
+        log_limiter: LogRateLimiter::with_total(LOG_RATE_LIMIT_INTERVAL, LOG_LINES_PER_INTERVAL_MAX),
         state_digest_cache: StateDigestCache::default(),
         peers_with_different_state: Mutex::default(),
         raft_fault_by_peer: Mutex::default(),

@@ -11,7 +11,7 @@ use super::pending_handshakes::HandshakeSlot;
 use super::request::NodeRequestHandler;
 use super::tls::{self, TlsConfigs};
 use crate::identity::IdentityDirectory;
-use crate::member::counters::{AtomicConnectionCounters, LogRateLimiter, increment};
+use crate::member::counters::{AtomicConnectionCounters, increment};
 use crate::member::peers::PeerTable;
 use crate::quic::VersionRange;
 use crate::quic::endpoint::QuicEndpoints;
@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 use tidegate_sync::cluster::{ClusterId, ClusterState, Member, NodeId, Role, StoreId};
 use tidegate_sync::raft::{RaftRole, RaftStatus};
+use tidegate_util::log_rate_limit::LogRateLimiter;
 use tokio::sync::watch;
 
 /// A handler for inbound session replication connections.

@@ -17,12 +17,12 @@ mod tunnel;
 mod watch;
 
 pub(crate) use logs::FlowLogs;
-pub(crate) use rate_limit::{RateLimiter, RecordPriority};
 pub(crate) use record::{WallClockConverter, session_watch_line};
 pub(crate) use tunnel::TunnelRecord;
 pub(crate) use watch::{FlowLogWatcherItem, SessionWatcher, WATCHERS_MAX, WatcherRegistry};
 
 use crate::policy::PolicyStore;
+use rate_limit::RecordPriority;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

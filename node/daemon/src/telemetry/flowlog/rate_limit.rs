@@ -9,7 +9,7 @@ const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
 
 /// Anyone can cause denials at any rate, so they get only the capacity that other records leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RecordPriority {
+pub(super) enum RecordPriority {
     Normal,
     Denial,
 }
@@ -28,7 +28,7 @@ impl RecordPriority {
 /// Admits a fixed number of records per second and counts the rest. Normal records are admitted even if denials have
 /// used up the second. The denials of the next second then make up for the excess.
 #[derive(Debug)]
-pub(crate) struct RateLimiter {
+pub(super) struct RateLimiter {
     rate_per_s: u32,
     state: Mutex<RateLimitState>,
 }
@@ -44,7 +44,7 @@ struct RateLimitState {
 
 impl RateLimiter {
     /// Creates a limiter. A rate of 0 admits nothing.
-    pub(crate) fn new(rate_per_s: u32) -> Self {
+    pub(super) fn new(rate_per_s: u32) -> Self {
         RateLimiter { rate_per_s, state: Mutex::default() }
     }
 
@@ -54,7 +54,7 @@ impl RateLimiter {
 
     /// Tries to admit one record. Returns the number suppressed since the last admitted record, or `None` if
     /// this one is suppressed too.
-    pub(crate) fn try_admit_taking_suppressed_count(
+    pub(super) fn try_admit_taking_suppressed_count(
         &self,
         priority: RecordPriority,
         now: Instant,
@@ -74,7 +74,7 @@ impl RateLimiter {
 
     /// Takes the count of suppressed records once the current one-second window has ended, so that it can be
     /// reported without another record. The report counts as a denial of the next window.
-    pub(crate) fn take_suppressed_count_after_window(&self, now: Instant) -> Option<u64> {
+    pub(super) fn take_suppressed_count_after_window(&self, now: Instant) -> Option<u64> {
         let mut state = self.lock();
         if state.unreported_suppressed_records == 0 || !state.is_window_expired(now) || self.rate_per_s == 0 {
             return None;
@@ -85,7 +85,7 @@ impl RateLimiter {
     }
 
     /// Adds records that were dropped elsewhere to the suppressed count.
-    pub(crate) fn add_to_suppressed_count(&self, count: u64) {
+    pub(super) fn add_to_suppressed_count(&self, count: u64) {
         self.lock().unreported_suppressed_records += count;
     }
 }

@@ -1,29 +1,26 @@
 //! Writes the log lines about limits that new flows reach, at a limited rate (J14).
 
-use super::hit::NamedHit;
+use super::hit::{NamedHit, kind_name};
 use crate::core::display::{l4_port_for_display, protocol_name};
-use crate::telemetry::flowlog::{RateLimiter, RecordPriority};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 use tidegate_api::LimitAction;
 use tidegate_dataplane::engine::{LimitHit, LimitKind};
+use tidegate_util::log_rate_limit::LogRateLimiter;
 
 /// Log lines per second for each kind of limit.
 const LOG_LINES_PER_S: u32 = 1;
 
 pub(super) struct LimitHitLog {
-    /// Indexed by [`LimitKind`], and then by whether the limit is log-only, so that log-only hits cannot hide
-    /// refusals.
-    rate_limiters: [[RateLimiter; 2]; LimitKind::COUNT],
+    /// Indexed by whether the limit is log-only, so that log-only hits cannot hide refusals.
+    rate_limiters: [LogRateLimiter; 2],
     suppressed_lines: AtomicU64,
 }
 
 impl LimitHitLog {
     pub(super) fn new() -> LimitHitLog {
         LimitHitLog {
-            rate_limiters: std::array::from_fn(|_| {
-                std::array::from_fn(|_| RateLimiter::new(LOG_LINES_PER_S))
-            }),
+            rate_limiters: std::array::from_fn(|_| LogRateLimiter::per_second(LOG_LINES_PER_S)),
             suppressed_lines: AtomicU64::new(0),
         }
     }
@@ -58,10 +55,9 @@ impl LimitHitLog {
     /// Returns the number of flows that got no line since the previous line, or `None` if this hit gets no
     /// line either.
     fn try_admit(&self, hit: &LimitHit, flows: u32, now: Instant) -> Option<u64> {
-        let limiter: &RateLimiter = &self.rate_limiters[hit.kind as usize][usize::from(hit.is_log_only)];
+        let limiter: &LogRateLimiter = &self.rate_limiters[usize::from(hit.is_log_only)];
         let other_flows: u64 = flows.saturating_sub(1).into();
-        limiter.add_to_suppressed_count(other_flows);
-        let suppressed: Option<u64> = limiter.try_admit_taking_suppressed_count(RecordPriority::Normal, now);
+        let suppressed: Option<u64> = limiter.try_acquire_for_several(kind_name(hit.kind), other_flows, now);
         self.suppressed_lines.fetch_add(other_flows + u64::from(suppressed.is_none()), Ordering::Relaxed);
         suppressed
     }
