@@ -1,6 +1,6 @@
 //! Linux hosts behind one gateway address, spread over the nodes by `balance`.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use tidegate_lab::harness::failure_timeout;
@@ -196,18 +196,47 @@ fn hosts_leave_standby_whose_port_is_silent() {
     wait_not_sharing(&lab, "probes on interface inside");
 
     lab.set_silent(lab.member(2), "inside", false).unwrap();
-    move_to_standby(&lab, &lab.client());
     for node in [1, 2] {
         lab.member(node).netns().ip(&format!("route replace default via {SERVER_IP}")).unwrap();
     }
-    let filter = format!(
-        "table arp mute {{ chain c {{ type filter hook input priority 0; arp saddr ip {SERVER_IP} drop; }}; }}"
-    );
+    wait_until("the gateway has answered the standby", || {
+        lab.member(2).netns().ip(&format!("neighbour show {SERVER_IP}")).unwrap().contains("REACHABLE")
+    });
+    move_to_standby(&lab, &lab.client());
+    wait_staying_on_standby(&lab, GATEWAYS[0]);
+    // The gateway loses every frame from and to the standby, but the nodes still reach each other.
+    let standby = mac_address(&lab, 2, "inside");
+    let chains = [("ingress", "saddr"), ("egress", "daddr")].map(|(hook, field)| {
+        format!("chain mute_{hook} {{ type filter hook {hook} device eth0 priority 0; ether {field} {standby} drop; }};")
+    });
+    let filter = format!("table netdev mute {{ {} }}", chains.join(" "));
     let outage = self::outage(&lab, || {
-        assert!(run_in(Some(&lab.member(2).netns()), "nft", &[&filter]).unwrap().success);
+        assert!(run_in(Some(&lab.server()), "nft", &[&filter]).unwrap().success);
         wait_not_sharing(&lab, "cannot reach a gateway");
     });
-    assert!(outage < Duration::from_secs(10), "a silent gateway cut the host off for {outage:?}");
+    println!("a silent gateway cut the host off for {outage:?}");
+    assert!(!outage.is_zero() && outage < Duration::from_secs(10));
+}
+
+/// Sends one query after another, each as a new flow, until the client uses node 1 and gets an answer. Returns how long it
+/// has waited for answers that never came. Only new flows depend on replication, because their answers cross node 1.
+fn outage_of_new_flows_until_recall(lab: &TestLab) -> Duration {
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    let bind = |host: Netns, address: SocketAddr| {
+        let socket = host.run(|| UdpSocket::bind(address)).unwrap().unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket
+    };
+    let (server, mut outage) = (bind(lab.server(), lab.server_v4(4001)), Duration::ZERO);
+    wait_until("the host is recalled", || {
+        let client = bind(lab.client(), ([0; 4], 0).into());
+        client.send_to(b"?", lab.server_v4(4001)).unwrap();
+        let answer = server.recv_from(&mut [0]).and_then(|(_, source)| server.send_to(b"!", source));
+        let is_answered = answer.and_then(|_| client.recv(&mut [0])).is_ok();
+        outage += TIMEOUT * u32::from(!is_answered);
+        is_answered && uses_node(lab, &lab.client(), GATEWAYS[0], 1)
+    });
+    outage
 }
 
 #[lab_test(repeat_after_stall)]
@@ -215,7 +244,11 @@ fn hosts_leave_standby_whose_replication_is_slow() {
     let lab = start("slow", 2);
     lab.heal_links().unwrap();
     move_to_standby(&lab, &lab.client());
+    wait_staying_on_standby(&lab, GATEWAYS[0]);
     lab.change_link(1, 2, LinkChange { delay_ms: Some(110.0), ..LinkChange::NO_CHANGE }).unwrap();
+    let outage = outage_of_new_flows_until_recall(&lab);
+    println!("slow replication cut the host off for {outage:?}");
+    assert!(outage < Duration::from_secs(5));
     wait_not_sharing(&lab, "replication is too slow");
     assert!(uses_node(&lab, &lab.client(), GATEWAYS[0], 1));
     lab.heal_links().unwrap();
@@ -235,12 +268,7 @@ fn assert_ipv6_only_port_is_shared(lab: &TestLab) {
     assign_to_node(&host, 2).unwrap();
     wait_until("the host reaches the server", || ping_once(&host, &[&lab.plan().server.ipv6]));
     apply_policy_with_retry(lab.member(1), &ipv6_only(true));
-    wait_until("the host stays on the standby", || {
-        (0..20).all(|_| {
-            sleep(Duration::from_millis(250));
-            uses_node(lab, &host, GATEWAYS[1], 2)
-        })
-    });
+    wait_staying_on_standby(lab, GATEWAYS[1]);
     lab.set_silent(lab.member(2), "outside", true).unwrap();
     wait_until("the host is recalled", || uses_node(lab, &host, GATEWAYS[1], 1));
 }
@@ -299,8 +327,22 @@ fn each_node_translates_to_its_own_public_address() {
 }
 
 fn uses_node(lab: &TestLab, host: &Netns, gateway: &str, node: u32) -> bool {
-    let link = lab.member(node).netns().ip("-br link show outside").unwrap();
-    host.ip(&format!("neighbour show {gateway}")).unwrap().contains(link.split_whitespace().nth(2).unwrap())
+    host.ip(&format!("neighbour show {gateway}")).unwrap().contains(&mac_address(lab, node, "outside"))
+}
+
+fn mac_address(lab: &TestLab, node: u32, interface: &str) -> String {
+    let link = lab.member(node).netns().ip(&format!("-br link show {interface}")).unwrap();
+    link.split_whitespace().nth(2).unwrap().to_owned()
+}
+
+/// Waits until the repeats of earlier announcements are over, which would take the client back by themselves.
+fn wait_staying_on_standby(lab: &TestLab, gateway: &str) {
+    wait_until("the host stays on the standby", || {
+        (0..20).all(|_| {
+            sleep(Duration::from_millis(250));
+            uses_node(lab, &lab.client(), gateway, 2)
+        })
+    });
 }
 
 fn move_to_standby(lab: &TestLab, host: &Netns) {

@@ -43,7 +43,9 @@ fn move_link_to_sync_network(lab: &TestLab) {
 }
 
 fn links_established(lab: &TestLab) -> usize {
-    lab.member(1).log().unwrap().matches("the replication link to node 2 is up").count()
+    let count = lab.member(1).log().unwrap().matches("the replication link to node 2 is up").count();
+    assert!(count > 0, "the log no longer has the sentence that this test counts");
+    count
 }
 
 /// Only node2 sees the loss. Fails if either direction stays on the lossy network, if the link is given up while the

@@ -278,6 +278,8 @@ fn j8_mss_is_clamped() {
     }
 }
 
+const DOWNLOAD_BYTES: u64 = 60_000_000;
+
 /// Fails if the window checks are stricter than real stacks need. Ignoring window scaling would stall a
 /// transfer, and allowing no late segments would drop retransmissions.
 #[lab_test]
@@ -289,18 +291,22 @@ fn j7_lossy_connections_pass_window_checks() {
     assert_eq!(lab.drop_count("tcp_out_of_window").unwrap(), 0);
 }
 
-/// Fails if a lossy transfer stalls because the engine and the fast path disagree about its window.
+/// Fails if the engine and the fast path disagree about a window, so that a lossy transfer stalls or loses more than
+/// one segment in a hundred. A slow worker loses a few, because the fast path overtakes them.
 #[lab_test]
 fn j7_lossy_connections_complete_on_fast_path() {
-    check_lossy_connections(&start_lab("j7fast", |_| ()));
+    let lab = start_lab("j7fast", |_| ());
+    check_lossy_connections(&lab);
+    let (drops, segments) = (lab.drop_count("tcp_out_of_window").unwrap(), 2 * DOWNLOAD_BYTES / 1_500);
+    println!("{drops} of at least {segments} segments were out of their window");
+    assert!(drops <= segments / 100);
 }
 
 /// Runs short connections, a download and a refused connection between hosts that lose 3 % of their packets.
 fn check_lossy_connections(lab: &TestLab) {
-    const BYTES: u64 = 60_000_000;
     reload_policy(lab, DEFAULT_POLICY, "[tcp]\nrst_sequence_check = true");
     let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-    let expected_hash = write_random_file(&file, BYTES, 9).unwrap();
+    let expected_hash = write_random_file(&file, DOWNLOAD_BYTES, 9).unwrap();
     for host in [lab.client(), lab.server()] {
         for (hook, percent) in [("input", 2), ("output", 1)] {
             host.run(|| {
@@ -324,7 +330,7 @@ fn check_lossy_connections(lab: &TestLab) {
         let server = HttpServer::start(&lab.server(), address, &file).unwrap();
         let download = fetch(&lab.client(), address, &StopFlag::default(), |_| ());
         drop(server);
-        assert_eq!(download.unwrap(), (BYTES, expected_hash.clone()));
+        assert_eq!(download.unwrap(), (DOWNLOAD_BYTES, expected_hash.clone()));
         let closed_port = std::net::SocketAddr::new(address.ip(), 8081);
         let refused = lab.client().run(|| std::net::TcpStream::connect_timeout(&closed_port, WAIT_TIMEOUT));
         assert_eq!(refused.unwrap().unwrap_err().kind(), std::io::ErrorKind::ConnectionRefused);
