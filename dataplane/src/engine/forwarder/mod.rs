@@ -4,14 +4,14 @@
 //! |---|---|
 //! | `process` | The batch pipeline |
 //! | `session_packet` | The steps for a packet that has a session |
-//! | `new_flow` | The decision for a flow's first packet, which changes no state |
+//! | `new_flow` | The decision for a flow's first packet, which changes no state ([`FlowDecider`]) |
 //! | `setup` | Acting on that decision: refusals, limits and session creation |
 //! | `logged_denials` | Logging a denied flow only once |
 //! | `predict` | Reporting that decision to `explain` |
 //! | `ipsec` | The kernel's IPsec policies |
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
-//! | `egress`, `send` | Egress selection, header rewriting and fragmentation |
-//! | `nat`, `nat_ports`, `port_order` | Packets to public addresses, and NAT allocation for new flows |
+//! | `egress`, `send` | Egress selection, header rewriting and fragmentation ([`Transmitter`]) |
+//! | `nat`, `nat_ports`, `port_order` | Packets to public addresses, and NAT allocation for new flows ([`NatSelector`]) |
 //! | `prefix_nat` | IPv6 prefix translation |
 //! | `uplink_loss` | Ending the sessions that have lost their path |
 //! | `reconnect` | A new connection with the ports of one that both endpoints have lost |
@@ -26,7 +26,7 @@
 //! | `reevaluate` | Re-evaluating sessions after a policy change |
 //! | `sweep` | The periodic table scan that expires and re-evaluates sessions |
 //! | `park`, `setup_ack`, `packet_queue` | Packets queued for a peer's session or acknowledgement |
-//! | `virtual_addresses` | ARP, neighbour discovery and ping for the active node's virtual addresses |
+//! | `virtual_addresses` | ARP, neighbour discovery and ping for the active node's virtual addresses ([`VirtualAddressState`]) |
 //! | `node_traffic` | Packets from a tunnel to the node itself |
 //! | `address_lists` | Re-evaluating sessions after an address list changes |
 //! | `gateway` | Packets to and from the tunnel gateway |
