@@ -76,7 +76,8 @@ crate::table_keys! {
         "weight": Integer(1, 255), Literal("1"), format 8;
         /// Time for which a failed uplink must work again before it returns.
         "hold_s": Integer(0, 3600), Literal("10"), format 8;
-        /// The sessions that stay on this uplink when one with a lower `priority` number returns.
+        /// The sessions that stay on this uplink when one with a lower `priority` number returns, or the route in another
+        /// uplink's `table` does.
         "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""all""#), format 9;
         /// A routing table for your own `ip rule`. It has this uplink's default route unless another uplink is
         /// healthier, so that [chosen hosts](../operating/two-uplinks.md#chosen-hosts-on-provider-2) can fall back.
