@@ -202,8 +202,7 @@ fn hosts_leave_standby_whose_port_is_silent() {
     wait_until("the gateway has answered the standby", || {
         lab.member(2).netns().ip(&format!("neighbour show {SERVER_IP}")).unwrap().contains("REACHABLE")
     });
-    move_to_standby(&lab, &lab.client());
-    wait_staying_on_standby(&lab, GATEWAYS[0]);
+    settle_on_standby(&lab);
     // The gateway loses every frame from and to the standby, but the nodes still reach each other.
     let standby = mac_address(&lab, 2, "inside");
     let chains = [("ingress", "saddr"), ("egress", "daddr")].map(|(hook, field)| {
@@ -243,8 +242,7 @@ fn outage_of_new_flows_until_recall(lab: &TestLab) -> Duration {
 fn hosts_leave_standby_whose_replication_is_slow() {
     let lab = start("slow", 2);
     lab.heal_links().unwrap();
-    move_to_standby(&lab, &lab.client());
-    wait_staying_on_standby(&lab, GATEWAYS[0]);
+    settle_on_standby(&lab);
     lab.change_link(1, 2, LinkChange { delay_ms: Some(110.0), ..LinkChange::NO_CHANGE }).unwrap();
     let outage = outage_of_new_flows_until_recall(&lab);
     println!("slow replication cut the host off for {outage:?}");
@@ -268,7 +266,7 @@ fn assert_ipv6_only_port_is_shared(lab: &TestLab) {
     assign_to_node(&host, 2).unwrap();
     wait_until("the host reaches the server", || ping_once(&host, &[&lab.plan().server.ipv6]));
     apply_policy_with_retry(lab.member(1), &ipv6_only(true));
-    wait_staying_on_standby(lab, GATEWAYS[1]);
+    wait_until("the host stays on the standby", || stays_on_standby(lab, GATEWAYS[1]));
     lab.set_silent(lab.member(2), "outside", true).unwrap();
     wait_until("the host is recalled", || uses_node(lab, &host, GATEWAYS[1], 1));
 }
@@ -335,13 +333,18 @@ fn mac_address(lab: &TestLab, node: u32, interface: &str) -> String {
     link.split_whitespace().nth(2).unwrap().to_owned()
 }
 
-/// Waits until the repeats of earlier announcements are over, which would take the client back by themselves.
-fn wait_staying_on_standby(lab: &TestLab, gateway: &str) {
+fn stays_on_standby(lab: &TestLab, gateway: &str) -> bool {
+    (0..20).all(|_| {
+        sleep(Duration::from_millis(250));
+        uses_node(lab, &lab.client(), gateway, 2)
+    })
+}
+
+/// Outlasts the repeats of earlier announcements, which would take the client back by themselves.
+fn settle_on_standby(lab: &TestLab) {
     wait_until("the host stays on the standby", || {
-        (0..20).all(|_| {
-            sleep(Duration::from_millis(250));
-            uses_node(lab, &lab.client(), gateway, 2)
-        })
+        move_to_standby(lab, &lab.client());
+        stays_on_standby(lab, GATEWAYS[0])
     });
 }
 
