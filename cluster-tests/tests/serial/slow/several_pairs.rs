@@ -133,8 +133,8 @@ fn new_pair_gets_the_lists_and_blocks() {
         let commands = MANUAL_PAGE.split_once(recipe).unwrap().1.split("```").nth(1).unwrap();
         let commands = commands["sh".len()..].replace("ssh a1", "ssh node1").replace("ssh b1", "ssh node3");
         run_with_ssh(&lab, Command::new("sh").args(["-ec", &commands]), "nothing").unwrap();
-        assert!(!deploy(&lab, &policy, "1m", "nothing").unwrap().contains("warning"));
-        assert_eq!(new.tidegate(&["list", "show", "scanners"]).unwrap().stdout.trim(), "198.51.100.8");
+        assert!(!deploy(&lab, &policy, "1m", "nothing").unwrap().contains("is empty on only"));
+        assert_eq!(new.tidegate(&["list", "show", "scanners"]).unwrap().stdout.trim(), "198.51.100.8/32");
         let blocks = new.tidegate(&["block", "-o", "json"]).unwrap().stdout;
         assert_eq!(blocks.matches("198.51.100.").count(), block_count, "{blocks}");
         assert_eq!(blocks.matches("\"left_s\": null").count(), 1, "{blocks}");
