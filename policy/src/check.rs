@@ -6,7 +6,7 @@ use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
     aging, destination_nat, gateway, groups, inline_applications, limits, lists, log, nat, objects,
-    replication, rules, services, tcp, timeouts, uplinks, virtual_services, wireguard,
+    replication, rules, schedules, services, tcp, timeouts, uplinks, virtual_services, wireguard,
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
@@ -24,7 +24,7 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arrays of tables, which are written `[[name]]`.
-const ARRAY_OF_TABLES_KEYS: [&str; 20] = [
+const ARRAY_OF_TABLES_KEYS: [&str; 21] = [
     "virtual_service",
     "uplink",
     "session_ttl.port",
@@ -44,6 +44,7 @@ const ARRAY_OF_TABLES_KEYS: [&str; 20] = [
     "address_list",
     "application",
     "application.term",
+    "schedule",
     "rule",
 ];
 
@@ -64,7 +65,7 @@ pub fn check(text: &str, file_name: &str) -> CheckReport {
     check_text(text, file_name, false, None)
 }
 
-/// Like [`check`], but also warns about certificates and revocation lists that have expired at `now_unix_s`.
+/// Like [`check`], but also warns about certificates, revocation lists and rules that have expired at `now_unix_s`.
 pub fn check_at_time(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
     check_text(text, file_name, false, Some(now_unix_s))
 }
@@ -186,12 +187,15 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     inline_applications::declare(&root, &mut applications, &mut apps, r);
     let aging = aging::parse_aging(&root, &apps, r);
     let term_counts: Vec<usize> = applications.iter().map(|a| a.terms.len()).collect();
+    let mut schedule_index_by_name = IndexByName::new();
+    let schedules = schedules::parse_schedules(&root, &mut schedule_index_by_name, r);
     let mut objects = PolicyObjects {
         zone_index_by_name: &zones,
         address_set_index_by_name: &sets,
         address_list_index_by_name: &lists,
         application_index_by_name: &apps,
         limit_index_by_name: &limit_index_by_name,
+        schedule_index_by_name: &schedule_index_by_name,
         term_counts_by_application: &term_counts,
         remaining_prefix_budget,
     };
@@ -237,6 +241,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         zones: zone_list,
         address_sets,
         address_lists,
+        schedules,
         applications,
         rules,
         key_needing_newest_format: r.key_requiring_newest_format.take(),

@@ -11,7 +11,7 @@
 //! | [`text`], [`location`], [`toml_repair`] | Text decoding, source positions, TOML syntax errors |
 //! | `check` | Runs all parsers and checks, and builds the report |
 //! | [`keys`] | Types, defaults and descriptions of keys, and JSON Schemas |
-//! | [`reader`], `fields`, [`units`] | Tables and keys; protocols, ports and prefixes; values with units |
+//! | [`reader`], `fields`, [`units`], [`times`] | Tables and keys; protocols, ports and prefixes; values with units; days and times |
 //! | [`diagnostic`], [`report`], [`suggest`] | Diagnostic format, diagnostic collection, spelling suggestions |
 //! | `credentials`, `revocation` | Certificates and password hashes, certificate revocation lists |
 //! | `prefix_index` | Overlap and containment queries on IPv4 prefixes |
@@ -49,6 +49,7 @@ pub mod suggest;
 #[cfg(test)]
 mod tests;
 pub mod text;
+pub mod times;
 pub mod toml_repair;
 pub mod units;
 mod warnings;

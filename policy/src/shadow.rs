@@ -145,8 +145,8 @@ impl ShadowFinder<'_> {
     /// rule if the work budget runs out.
     fn rule_covers(&self, a: &Rule, b: &Rule) -> bool {
         self.count_comparisons(1);
-        // An address list can become empty at any time, so a rule that uses one never covers another rule.
-        !a.uses_address_lists()
+        // An address list can become empty, and a schedule can close, so such a rule never covers another rule.
+        !a.is_dynamic()
             && (b.matches_only_dnat_flows || !a.matches_only_dnat_flows)
             && self.is_zone_covered(b.from, a.from)
             && self.is_zone_covered(b.to, a.to)

@@ -1,4 +1,4 @@
-//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match, unused objects,
+//! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match or have expired, unused objects,
 //! empty limits, mismatches between rules and NAT, and TFTP rules.
 
 use crate::prefix_index::{NestedPrefixMap, address_indexes_within};
@@ -30,6 +30,7 @@ pub(super) fn warn_and_find_shadowed_rules(
     warn_overlapping_port_ttls(&file.session_ttl.port_entries, r);
     let shadowed = shadow::find_shadowed_rules(file, matcher, r);
     warn_unused_objects(file, r);
+    warn_expired_rules(file, r);
     warn_empty_limits(file, r);
     warn_rule_nat_mismatches(file, r);
     warn_forwards_to_virtual_services(file, r);
@@ -218,6 +219,21 @@ fn warn_forwards_to_virtual_services(file: &PolicyFile, r: &mut DiagnosticCollec
     }
 }
 
+/// Warns about each enabled rule that has expired, or whose schedules have all ended.
+fn warn_expired_rules(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    let Some(now) = r.now_unix_s else { return };
+    for rule in file.rules.iter().filter(|rule| rule.enabled) {
+        let Some(timing) = &rule.timing else { continue };
+        let schedules_end = timing.own_schedules(&file.schedules).map(|it| it.period.end).max();
+        let ends = [(timing.expires_unix_s, "`expires`"), (schedules_end, "the `end` of its schedule")];
+        if let Some((Some(end), key)) = ends.into_iter().find(|(end, _)| end.is_some_and(|end| end <= now)) {
+            let message =
+                format!("rule `{}` expired at {}", rule.name, timing.format_time(&file.schedules, end));
+            r.warn(rule.text_offset, message, format!("remove the rule, or change {key}"));
+        }
+    }
+}
+
 /// Warns about each `[[limit]]` that sets neither a count nor a rate.
 fn warn_empty_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     for limit in &file.named_limits {
@@ -231,7 +247,7 @@ fn warn_empty_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     }
 }
 
-/// Warns about unused zones, address sets, address lists, applications and limits. If the policy has no
+/// Warns about unused zones, address sets, address lists, applications, schedules and limits. If the policy has no
 /// rules, warns only about that.
 fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     if file.rules.is_empty() {
@@ -293,6 +309,11 @@ fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     }
     for (application, _) in file.applications.iter().zip(used_applications).filter(|(_, used)| !used) {
         r.warn(application.text_offset, format!("no rule uses the application `{}`", application.name), None);
+    }
+    let timings = file.rules.iter().filter_map(|rule| rule.timing.as_ref());
+    let used_schedules: BTreeSet<&u32> = timings.flat_map(|timing| &timing.schedules).collect();
+    for (_, schedule) in (0..).zip(&file.schedules).filter(|(i, _)| !used_schedules.contains(i)) {
+        r.warn(schedule.text_offset, format!("no rule uses the schedule `{}`", schedule.name), None);
     }
     warn_unused_limits(file, r);
 }

@@ -9,10 +9,12 @@
 //!   [`replication::coordinator::ReplicationCoordinator`].
 //! - [`groups`] elects the active node of each redundancy group, using the coordinator's view of the peers.
 //! - [`ageing`] decides on aggressive ageing from the occupancy of the session tables.
+//! - [`agreed_time`] decides the time by which scheduled rules are judged.
 //! - [`codec`] and [`mod@format`] define the encoding of cluster data and its versions.
 #![forbid(unsafe_code)]
 
 pub mod ageing;
+pub mod agreed_time;
 pub mod cluster;
 pub mod codec;
 pub mod format;

@@ -16,8 +16,10 @@ use crate::model::{PolicyFile, Timeouts};
 use crate::names::{AppId, IdsExhausted, NameRegistry, RuleId, TimeoutClassId, ZoneId};
 use crate::objects::{ApplicationRef, ConfiguredIdleTimeout};
 use crate::replication::{ReplicationSettings, SetupAck};
+use crate::schedule::ScheduleTime;
 use crate::services::PingSources;
 use crate::tcp::{TcpPolicy, compile_tcp_policy};
+use crate::timed_rules::{RuleStates, TimedRules, Timetable};
 use crate::timeouts::{TimeoutClass, TimeoutSource};
 use siphasher::sip128::{Hasher128, SipHasher13};
 use std::collections::BTreeMap;
@@ -41,19 +43,31 @@ struct RuleVerdict {
     may_use_session_reserve: bool,
     limit: RuleLimit,
     requires_dnat: bool,
-    uses_address_lists: bool,
+    /// True if the rule depends on address lists or on the time.
+    is_dynamic: bool,
     session_ttl: Option<TimeoutClassId>,
     /// The application label of all the rule's flows, if the rule has a single application that does not
     /// restrict the source port.
     uniform_app_label: Option<MatchedApplicationProperties>,
 }
 
-/// A compiled policy revision with a snapshot of its address lists. It is immutable. Share it as
-/// `Arc<Policy>`.
+/// What the rules see of a flow.
+#[derive(Clone, Copy, Debug)]
+pub struct Flow<'a> {
+    /// The source and the destination zone.
+    pub zones: [ZoneId; 2],
+    pub tuple: &'a Tuple,
+    /// True if the destination in `tuple` is the result of translating a public address.
+    pub is_dnat: bool,
+}
+
+/// A compiled policy revision with a snapshot of its address lists and of the rules that are in force. It is
+/// immutable. Share it as `Arc<Policy>`.
 #[derive(Debug)]
 pub struct Policy {
     compiled: Arc<CompiledPolicy>,
     address_lists: ListContents,
+    rule_states: Arc<RuleStates>,
     blocked_addresses: Option<Arc<AddressRanges>>,
     /// The same policy with the lists' retired addresses, if there are any.
     with_retired: Option<Box<Policy>>,
@@ -67,11 +81,12 @@ impl std::ops::Deref for Policy {
     }
 }
 
-/// The part of a [`Policy`] that does not depend on the contents of address lists.
+/// The part of a [`Policy`] that depends neither on the contents of address lists nor on the time.
 #[derive(Debug)]
 pub struct CompiledPolicy {
     revision: u32,
     list_conditions: AddressListConditionsByRule,
+    timetable: Timetable,
     rule_matcher: Matcher,
     verdicts: Box<[RuleVerdict]>,
     /// The applications of each rule. They are kept separate from `verdicts`, which is read for every flow.
@@ -111,7 +126,7 @@ pub struct CompiledPolicy {
 }
 
 /// Compiles a validated policy file as `revision`. New names are assigned IDs in `names`. On failure those
-/// IDs stay assigned, which is harmless.
+/// IDs stay assigned, which is harmless. The result takes the time to be unknown.
 pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Result<Policy, CompileError> {
     let rule_matcher = Matcher::new(file)?;
     let zones = file
@@ -158,6 +173,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
     let compiled = Arc::new(CompiledPolicy {
         revision,
         list_conditions: AddressListConditionsByRule::new(file),
+        timetable: Timetable::new(file, &rules),
         rule_matcher,
         verdicts,
         rule_applications: file.rules.iter().map(|rule| rule.application.as_slice().into()).collect(),
@@ -192,6 +208,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         fingerprint: hasher.finish128().as_u128(),
     });
     Ok(Policy {
+        rule_states: Arc::new(compiled.timetable.states_at(None)),
         compiled,
         address_lists: ListContents::default(),
         blocked_addresses: None,
@@ -214,11 +231,49 @@ impl Policy {
         let build = |address_lists: ListContents, with_retired: Option<Box<Policy>>| Policy {
             compiled: self.compiled.clone(),
             address_lists,
+            rule_states: self.rule_states.clone(),
             blocked_addresses: Some(addresses.blocked_addresses.clone()).filter(|it| !it.is_empty()),
             with_retired,
         };
         let retired: Option<ListContents> = self.list_conditions.resolve_lists_with_retired(addresses);
         build(self.list_conditions.resolve_lists(addresses), retired.map(|it| Box::new(build(it, None))))
+    }
+
+    /// Returns this policy with the rules that are in force at `time`.
+    pub fn at_time(&self, time: ScheduleTime) -> Policy {
+        self.with_rule_states(&Arc::new(self.timetable.states_at(time)))
+    }
+
+    fn with_rule_states(&self, rule_states: &Arc<RuleStates>) -> Policy {
+        Policy {
+            compiled: self.compiled.clone(),
+            address_lists: self.address_lists.clone(),
+            rule_states: rule_states.clone(),
+            blocked_addresses: self.blocked_addresses.clone(),
+            with_retired: self.with_retired.as_ref().map(|it| Box::new(it.with_rule_states(rule_states))),
+        }
+    }
+
+    /// Returns true if an enabled rule has `schedule` or `expires`.
+    #[inline]
+    pub fn has_timed_rules(&self) -> bool {
+        !self.timetable.is_empty()
+    }
+
+    /// Returns true if the policy has timed rules, and no time to judge them by.
+    pub fn is_time_unknown(&self) -> bool {
+        !self.rule_states.is_time_known
+    }
+
+    /// Compares two results of [`Policy::at_time`] for one policy.
+    pub fn has_same_rules_in_force(&self, other: &Policy) -> bool {
+        self.rule_states == other.rule_states
+    }
+
+    /// Returns the file index of each rule that has switched since `before`, and whether it is in force now. Both
+    /// policies must come from one compilation.
+    pub fn switched_rules(&self, before: &Policy) -> Vec<(u32, bool)> {
+        self.timetable.differences(&before.rule_states, &self.rule_states)
     }
 
     /// Returns the variant of this policy that evaluates existing sessions. Its permit rules also match
@@ -271,6 +326,7 @@ impl Policy {
 
     /// Like [`Policy::evaluate_with_dnat_flag`], with the prefix lookup already done. `position` must come from this
     /// same policy.
+    #[inline]
     pub fn evaluate_with_prefix_position(
         &self,
         from: ZoneId,
@@ -279,6 +335,22 @@ impl Policy {
         is_dnat: bool,
         position: FlowPrefixPositions,
     ) -> PolicyDecision {
+        self.search(Flow { zones: [from, to], tuple, is_dnat }, position, TimedRules::InForce)
+    }
+
+    /// Like [`Policy::evaluate_with_dnat_flag`], with a choice of timed rules.
+    pub fn evaluate_with_timed_rules(&self, flow: Flow<'_>, timed_rules: TimedRules) -> PolicyDecision {
+        self.search(flow, self.rule_matcher.prefix_position(flow.tuple), timed_rules)
+    }
+
+    /// The most general form of [`Policy::evaluate`].
+    pub fn search(
+        &self,
+        flow: Flow<'_>,
+        position: FlowPrefixPositions,
+        timed_rules: TimedRules,
+    ) -> PolicyDecision {
+        let tuple: &Tuple = flow.tuple;
         if self.is_blocked(tuple.src) || self.is_blocked(tuple.dst) {
             return PolicyDecision {
                 is_address_blocked: true,
@@ -286,25 +358,62 @@ impl Policy {
                 ..self.default_deny(tuple)
             };
         }
-        let (Some(from_zone), Some(to_zone)) = (self.find_zone_index(from), self.find_zone_index(to)) else {
-            return self.default_deny(tuple);
-        };
-        let found = self.rule_matcher.first_match(
-            FlowToMatch { from_zone, to_zone, tuple },
-            position,
-            u32::MAX,
-            |rule| {
-                let verdict = &self.verdicts[rule as usize];
-                let conditions_match = (is_dnat || !verdict.requires_dnat)
-                    && (!verdict.uses_address_lists
-                        || self.list_conditions.matches(rule, verdict.action, tuple, &self.address_lists));
-                self.application_label(rule, tuple).filter(|_| conditions_match)
-            },
-        );
+        let Some(indexed) = self.with_zone_indices(flow) else { return self.default_deny(tuple) };
+        let found = self.rule_matcher.first_match(indexed, position, u32::MAX, |rule| {
+            self.label_if_matching(rule, flow, || self.admits(rule, timed_rules, tuple))
+        });
         match found {
-            Some((rule, label)) => self.build_decision(rule, label, from_zone, tuple),
+            Some((rule, label)) => self.build_decision(rule, label, indexed.from_zone, tuple),
             None => self.default_deny(tuple),
         }
+    }
+
+    /// Returns the file indices of the rules that would decide the flow if they were in force, in file order.
+    pub fn skipped_rules(&self, flow: Flow<'_>) -> Vec<u32> {
+        let Some(indexed) = self.with_zone_indices(flow) else { return Vec::new() };
+        let (position, mut skipped) = (self.rule_matcher.prefix_position(flow.tuple), Vec::new());
+        let found = self.rule_matcher.first_match(indexed, position, u32::MAX, |rule| {
+            self.label_if_matching(rule, flow, || true)?;
+            let is_in_force = self.admits(rule, TimedRules::InForce, flow.tuple);
+            skipped.extend((!is_in_force).then_some(rule));
+            is_in_force.then_some(())
+        });
+        skipped.retain(|rule| found.is_none_or(|(decisive, ())| *rule < decisive));
+        skipped.sort_unstable();
+        skipped
+    }
+
+    #[inline(always)]
+    fn with_zone_indices<'a>(
+        &self,
+        Flow { zones: [from, to], tuple, .. }: Flow<'a>,
+    ) -> Option<FlowToMatch<'a>> {
+        Some(FlowToMatch {
+            from_zone: self.find_zone_index(from)?,
+            to_zone: self.find_zone_index(to)?,
+            tuple,
+        })
+    }
+
+    /// Checks the conditions of a rule that the matcher does not cover.
+    #[inline(always)]
+    fn label_if_matching(
+        &self,
+        rule: u32,
+        Flow { tuple, is_dnat, .. }: Flow<'_>,
+        is_admitted: impl FnOnce() -> bool,
+    ) -> Option<MatchedApplicationProperties> {
+        let verdict = &self.verdicts[rule as usize];
+        let conditions_match = (is_dnat || !verdict.requires_dnat)
+            && (!verdict.is_dynamic
+                || is_admitted()
+                    && self.list_conditions.matches(rule, verdict.action, tuple, &self.address_lists));
+        self.application_label(rule, tuple).filter(|_| conditions_match)
+    }
+
+    #[inline(never)]
+    fn admits(&self, rule: u32, timed_rules: TimedRules, tuple: &Tuple) -> bool {
+        self.timetable.admits(rule, &self.rule_states, timed_rules, tuple.protocol)
     }
 
     /// Like [`Policy::evaluate`], but skips the search because this same policy has already matched the flow
@@ -641,7 +750,7 @@ fn compile_verdicts(
                 may_use_session_reserve: rule.may_use_session_reserve,
                 limit: rule.limit,
                 requires_dnat: rule.matches_only_dnat_flows,
-                uses_address_lists: rule.uses_address_lists(),
+                is_dynamic: rule.is_dynamic(),
                 session_ttl: ttl.transpose()?,
                 uniform_app_label: applications.label_shared_by_all_matches(&rule.application),
             })

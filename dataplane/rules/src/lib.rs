@@ -5,7 +5,8 @@
 //! 1. The policy crate, which depends on this one, parses and validates the text into a [`PolicyFile`]. This
 //!    keeps file parsing out of the packet path.
 //! 2. [`compile`] turns the file into an immutable [`Policy`].
-//! 3. [`Policy::with_address_lists`] adds the current contents of the address lists.
+//! 3. [`Policy::with_address_lists`] adds the current contents of the address lists, and [`Policy::at_time`]
+//!    selects the rules that are in force.
 //! 4. Engines call a variant of [`Policy::evaluate`] for each new flow.
 //!
 //! This crate must not do I/O, and [`Policy::evaluate`] must not allocate, block or log.
@@ -36,10 +37,12 @@ pub mod predefined;
 mod prefix_nat;
 mod referenced;
 mod replication;
+mod schedule;
 mod search;
 mod services;
 mod source_nat;
 mod tcp;
+mod timed_rules;
 pub mod timeouts;
 mod uplink;
 pub mod used_ids;
@@ -50,7 +53,7 @@ pub use aging::{
     AgingSettings, CLUSTER_RESERVE_PERCENT_DEFAULT, EARLY_AGEOUT_ENTRIES_MAX, EarlyAgeout, EarlyAgeoutScope,
     SessionLimitSettings,
 };
-pub use compiled::{NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, compile};
+pub use compiled::{Flow, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, compile};
 pub use decision::{PolicyDecision, RuleInfo, ZoneInfo};
 pub use destination_nat::{DestinationNat, PrefixNat, StaticNat};
 pub use early_ageout::has_too_many_timeout_classes;
@@ -84,9 +87,14 @@ pub use replication::{
     BATCH_DELAY_MS, BUSY_BATCH_DELAY_MS, FAILURE_DETECTION_MS_MAX, ProtocolSet, ReplicationSettings,
     SetupAck, SetupAckTimeoutAction, URGENT_BATCH_DELAY_MS,
 };
+pub use schedule::{
+    RuleTiming, SCHEDULES_MAX, SCHEDULES_PER_RULE_MAX, SECONDS_PER_DAY, Schedule, ScheduleTime,
+    WeeklyWindows, find_time_zone,
+};
 pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, NodeServicePorts};
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};
+pub use timed_rules::TimedRules;
 pub use uplink::{KeepSessions, UPLINKS_MAX, Uplink};
 pub use virtual_service::{SERVICE_ENDPOINTS_MAX, ServiceEndpoint, VirtualService, VirtualServices};
 pub use wireguard::{

@@ -97,7 +97,7 @@ impl AddressListSnapshot {
 }
 
 /// The contents of a policy's address lists, each in file order.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ListContents {
     current: Box<[Arc<AddressRanges>]>,
     /// Empty in the contents against which new flows are evaluated.

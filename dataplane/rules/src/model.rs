@@ -182,6 +182,8 @@ pub struct Rule {
     /// The source and destination conditions, if they refer to address lists. The corresponding `source` or
     /// `destination` field, which the rule index uses, is then `any`.
     pub list_conditions: [Option<AddressListCondition>; 2],
+    /// `None` if the rule has neither `schedule` nor `expires`.
+    pub timing: Option<crate::RuleTiming>,
     /// A disabled rule matches nothing.
     pub enabled: bool,
     pub description: Option<Arc<str>>,
@@ -236,6 +238,8 @@ pub struct PolicyFile {
     pub address_sets: Vec<AddressSet>,
     /// `[[address_list]]`.
     pub address_lists: Vec<AddressList>,
+    /// `[[schedule]]`, in file order.
+    pub schedules: Vec<crate::Schedule>,
     /// `[[application]]`, in file order.
     pub applications: Vec<Application>,
     /// `[[rule]]`, in file order: the order in which they are matched.
@@ -257,6 +261,11 @@ impl Rule {
     /// Returns true if the rule refers to an address list.
     pub fn uses_address_lists(&self) -> bool {
         self.list_conditions.iter().any(Option::is_some)
+    }
+
+    /// Returns true if the flows that the rule matches can change without a new revision.
+    pub fn is_dynamic(&self) -> bool {
+        self.uses_address_lists() || self.timing.is_some()
     }
 }
 

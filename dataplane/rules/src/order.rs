@@ -317,6 +317,7 @@ mod tests {
             limit: crate::RuleLimit::FromZone,
             matches_only_dnat_flows: false,
             list_conditions: [None, None],
+            timing: None,
             enabled: true,
             description: None,
             line: 1,

@@ -23,7 +23,7 @@ pub struct Uplink {
     pub table: Option<u32>,
 }
 
-/// The sessions that stay on an uplink when a preferred one returns.
+/// The sessions that stay on an uplink when a preferred one returns, or that outlive their rule's window.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeepSessions {
     All,

@@ -22,6 +22,14 @@ pub mod flag {
 #[repr(transparent)]
 pub struct PolicyActivationStamp([u8; 3]);
 
+impl PolicyActivationStamp {
+    /// Returns the number of activations between this stamp and the one for `count`.
+    pub fn age(self, count: u32) -> u32 {
+        let [a, b, c] = self.0;
+        count.wrapping_sub(u32::from_le_bytes([a, b, c, 0])) & 0x00ff_ffff
+    }
+}
+
 impl From<u32> for PolicyActivationStamp {
     #[inline]
     fn from(count: u32) -> Self {

@@ -25,7 +25,8 @@ pub struct ExplainQuery {
     /// route back to the source.
     #[serde(rename = "interface", default, skip_serializing_if = "Option::is_none")]
     pub ingress_interface: Option<String>,
-    /// Evaluate the policy that was active at this time, given as a duration before now or a UTC time.
+    /// Evaluate the policy and its schedules at this time, given as a duration before now or an RFC 3339 time. A future
+    /// time uses the current policy.
     #[serde(rename = "at", default, skip_serializing_if = "Option::is_none")]
     pub policy_active_at: Option<String>,
 }

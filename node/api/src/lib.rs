@@ -59,6 +59,7 @@ mod string_enums;
 mod sync;
 pub mod timestamp;
 mod uplinks;
+mod wall_clock;
 mod watch;
 
 pub use ageing::*;
@@ -92,6 +93,7 @@ pub use status::*;
 pub use string_enums::*;
 pub use sync::*;
 pub use uplinks::*;
+pub use wall_clock::*;
 pub use watch::*;
 
 use crate::exit::Exit;

@@ -88,6 +88,9 @@ pub struct RuleDetails {
     /// True if the rule matches only flows that were addressed to a public (NAT) address.
     #[serde(rename = "translated", default)]
     pub matches_only_dnat: bool,
+    /// Absent unless the rule has `schedule` or `expires`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timing: Option<RuleTimingDetails>,
     /// A disabled rule matches nothing.
     pub enabled: bool,
     /// First packets matched since a rule of this name first became active; null for an inactive revision.
@@ -95,6 +98,20 @@ pub struct RuleDetails {
     /// Usage across all nodes; null unless requested.
     #[serde(rename = "cluster", default, skip_serializing_if = "Option::is_none")]
     pub cluster_usage: Option<ClusterRuleUsage>,
+}
+
+/// The times at which a rule is in force. They are in RFC 3339, with the offset of the rule's first schedule.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct RuleTimingDetails {
+    /// The schedules, of which one must be open.
+    pub schedule: Vec<String>,
+    pub expires: Option<String>,
+    /// `all`, `tcp` or `none`.
+    pub keep_sessions: String,
+    /// True if the rule is in force now; null if the node does not know the time.
+    pub in_force: Option<bool>,
+    /// The time at which `in_force` changes next; null if it never does, or if the time is unknown.
+    pub next_change: Option<String>,
 }
 
 /// Usage of a rule across all nodes. The counts survive daemon restarts.

@@ -238,6 +238,7 @@ pub(super) async fn run_show(
         Some(hits) => format!("default: deny, {hits} hits\n"),
         None => "default: deny\n".to_owned(),
     })?;
+    print_timed_rules(&policy.rules)?;
     if !policy.effective_settings.is_empty() {
         print("\n")?;
         print_table(
@@ -249,6 +250,25 @@ pub(super) async fn run_show(
         )?;
     }
     Ok(warn_unanswered_workers(&policy.unanswered_workers))
+}
+
+fn print_timed_rules(rules: &[RuleDetails]) -> Result<(), CommandFailure> {
+    let row = |rule: &RuleDetails| {
+        let timing = rule.timing.as_ref().filter(|_| rule.enabled)?;
+        Some(vec![
+            format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name),
+            or_dash(Some(timing.schedule.join(" ")).filter(|it| !it.is_empty())),
+            or_dash(timing.expires.as_deref()),
+            timing.in_force.map_or("time unknown", |it| if it { "yes" } else { "no" }).to_owned(),
+            or_dash(timing.next_change.as_deref()),
+        ])
+    };
+    let rows: Vec<Vec<String>> = rules.iter().filter_map(row).collect();
+    if rows.is_empty() {
+        return Ok(());
+    }
+    print("\n")?;
+    print_table(&["RULE", "SCHEDULE", "EXPIRES", "IN FORCE", "NEXT CHANGE"], rows.into_iter())
 }
 
 pub(super) async fn run_reload(

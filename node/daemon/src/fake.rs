@@ -303,10 +303,12 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
     };
     let (update_sender, update_receiver) = watch::channel(initial_update);
     let address_lists = AddressListStore::open(&config.cluster.state_directory).unwrap();
+    let schedule_clock = Arc::new(crate::core::schedule_clock::ScheduleClock::new(false));
     let update_delivery = UpdateDelivery::start(
         &workers,
         None,
         address_lists.subscribe_addresses(),
+        &schedule_clock,
         update_receiver,
         &mut tasks,
     );
@@ -344,6 +346,7 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
         workers,
         policy,
         address_lists,
+        schedule_clock,
         update_delivery,
         kernel_mirror,
         neighbour_resolver,

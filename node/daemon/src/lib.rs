@@ -27,6 +27,7 @@
 //! | `ageing` | Session table occupancy and aggressive ageing |
 //! | `syn_cookie` | The secret for the cookies of SYN challenges |
 //! | `lists` | Distributes changes to address lists and blocked addresses |
+//! | `schedules` | Compares the members' clocks, and records when scheduled rules switch |
 //! | `services` | The nftables rules that restrict access to the node itself |
 //! | `gateway` | The VPN gateway (CONNECT-IP and WireGuard) |
 //! | `drills` | Failure drills: planning, fault injection and evaluation |
@@ -61,6 +62,7 @@ mod readiness;
 mod redundancy;
 mod replication;
 mod report;
+mod schedules;
 mod services;
 mod syn_cookie;
 mod telemetry;

@@ -236,7 +236,11 @@ impl Node {
             name_registry: self.core.policy.name_registry(),
             port_names: self.core.config.ports.iter().map(|p| p.name.clone()).collect(),
             zone_names_by_port: self.core.config.ports.iter().map(|p| p.zone.clone()).collect(),
-            policy: self.core.policy.active_policy().map(|p| p.policy.clone()),
+            policy: self.core.policy.active_policy().map(|p| {
+                Arc::new(
+                    self.core.policy_with_current_address_lists(&p.policy, self.core.schedule_clock.now()),
+                )
+            }),
             local_node_name: self.name(),
             node_names: self.core.node_names(),
             cluster_view: self.replication.cluster_view(),

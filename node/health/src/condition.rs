@@ -82,6 +82,14 @@ pub enum Condition {
     PolicyDiffers(String),
     /// The policy file still contains a policy that was rolled back.
     PolicyRolledBack(String),
+    /// The policy has [scheduled rules](../operating/schedules.md#clocks), and the node does not know the time.
+    TimeUnknown(String),
+    /// The members' clocks conflict and nothing shows which is right, so each node follows its own.
+    ClocksConflict(String),
+    /// A member's clock is at least a minute off. Schedules do not follow it.
+    ClockWrong(String),
+    /// Two releases have different time zone rules for a schedule.
+    ScheduleDiffers(String),
     /// A write to the state directory has been waiting for five seconds.
     DiskStalled {
         directory: String,
@@ -449,6 +457,14 @@ impl Condition {
             }
             Self::PolicyRolledBack(text) => {
                 reported("policy_rolled_back", Warning, Nothing, text, "revert the policy file")
+            }
+            Self::TimeUnknown(text) => own("time_unknown", Warning, Nothing, text, "check NTP"),
+            Self::ClocksConflict(text) => {
+                own("clocks_conflict", Warning, Nothing, text, "check NTP on all members")
+            }
+            Self::ClockWrong(text) => own("clock_wrong", Note, Nothing, text, "check NTP"),
+            Self::ScheduleDiffers(text) => {
+                own("schedule_differs", Note, Nothing, text, "run the same release on all nodes")
             }
             Self::DiskStalled { directory } => own(
                 "disk_stalled",

@@ -18,6 +18,7 @@ pub(crate) mod objects;
 pub(crate) mod radius;
 pub(crate) mod replication;
 pub(crate) mod rules;
+pub(crate) mod schedules;
 pub(crate) mod services;
 pub(crate) mod tcp;
 pub(crate) mod timeouts;

@@ -39,6 +39,9 @@ fn too_many_tables_help(key: &str) -> &'static str {
              entries"
         }
         "limit" => "use one limit for several zones or rules: each source is still counted separately",
+        "schedule" => {
+            "use one schedule for all rules that have the same times, and `expires` for temporary rules"
+        }
         "uplink" => "declare only the providers that the nodes must probe",
         "virtual_service" => "list several addresses and applications in one table",
         "wireguard.peer" => "use one tunnel for each site's router instead of one tunnel for each device",

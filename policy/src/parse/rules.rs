@@ -5,7 +5,7 @@ use crate::location::quote_for_message;
 use crate::parse::keys::RULE_KEYS;
 use crate::parse::limits;
 use crate::parse::objects::{IndexByName, consume_prefix_budget, table_label};
-use crate::parse::replication;
+use crate::parse::{replication, schedules};
 use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
@@ -34,6 +34,7 @@ pub(crate) struct PolicyObjects<'a> {
     pub(crate) address_list_index_by_name: &'a IndexByName,
     pub(crate) application_index_by_name: &'a IndexByName,
     pub(crate) limit_index_by_name: &'a IndexByName,
+    pub(crate) schedule_index_by_name: &'a IndexByName,
     /// The number of terms in each application, by application index.
     pub(crate) term_counts_by_application: &'a [usize],
     pub(crate) remaining_prefix_budget: usize,
@@ -120,6 +121,7 @@ fn parse_rule<'t>(
     let may_use_session_reserve = limits::parse_rule_critical_flag(&section, action, r);
     let limit: RuleLimit = limits::parse_rule_limit(&section, action, objects.limit_index_by_name, r);
     let matches_only_dnat_flows = section.boolean("translated", r).unwrap_or(false);
+    let timing = schedules::parse_rule_timing(&section, action, objects.schedule_index_by_name, r);
     let enabled = section.boolean("enabled", r).unwrap_or(true);
     let description = section.description(r);
     let line = r.line_starts.line_and_column(start).0;
@@ -142,6 +144,7 @@ fn parse_rule<'t>(
         may_use_session_reserve,
         limit,
         matches_only_dnat_flows,
+        timing,
         enabled,
         description,
         line,

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use tidegate_rules::{KeepSessions, UPLINKS_MAX, Uplink};
 
 const TARGETS_MAX: usize = 8;
-const KEEP_SESSIONS: [(&str, KeepSessions); 3] =
+pub(super) const KEEP_SESSIONS: [(&str, KeepSessions); 3] =
     [("all", KeepSessions::All), ("tcp", KeepSessions::Tcp), ("none", KeepSessions::None)];
 
 /// Returns one uplink for each gateway, in file order.

@@ -135,6 +135,10 @@ impl ResetQueue {
         self.resets.entries.is_empty() && self.probes.entries.is_empty()
     }
 
+    pub(in crate::engine) fn has_room_for_session(&self) -> bool {
+        self.resets.entries.len() + 2 <= self.resets.entries.capacity()
+    }
+
     /// Returns false if the queue is full.
     pub(in crate::engine) fn push(
         &mut self,

@@ -27,7 +27,7 @@ use crate::packet::L4;
 
 use crate::time::Now;
 use arrayvec::ArrayVec;
-use tidegate_rules::{Action, Policy};
+use tidegate_rules::{Action, Flow, Policy, TimedRules};
 
 /// Maximum number of timed-out packets that one sweep call releases. The next call continues.
 const MAX_EXPIRED_PACKETS_PER_SWEEP: usize = 128;
@@ -340,8 +340,9 @@ fn may_await_replicated_session(state: &ShardState, policy: &Policy, ctx: &Packe
         |(from_zone, to_zone, tuple)| {
             // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked
             // needlessly.
+            let flow = Flow { zones: [*from_zone, *to_zone], tuple, is_dnat: true };
             let decision =
-                policy.for_existing_sessions().evaluate_with_dnat_flag(*from_zone, *to_zone, tuple, true);
+                policy.for_existing_sessions().evaluate_with_timed_rules(flow, TimedRules::OrKeeping(None));
             decision.action == Action::Permit && decision.is_replicated
         },
     )

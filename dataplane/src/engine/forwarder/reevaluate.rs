@@ -5,7 +5,6 @@
 
 use crate::addr::Tuple;
 use crate::engine::forwarder::resets::RevocationTrigger;
-use crate::engine::state::evaluate::PolicyInput;
 use crate::engine::{BATCH_MAX, Forwarder, ShardState, hot_flag};
 use crate::names::RuleId;
 use crate::session::EndReason;
@@ -81,12 +80,12 @@ impl Forwarder {
 
     /// Re-evaluates a live session on receipt of a packet, and applies the rule and timeout of the active
     /// policy (F7). Returns false if the session is no longer permitted. The session is then revoked, unless
-    /// a peer owns it or it is kept while the policy is awaiting confirmation.
+    /// a peer owns it or the denial may not last.
     pub(in crate::engine) fn reevaluate_on_packet(&mut self, state: &mut ShardState, slot: SlotId) -> bool {
         let decision = match state.evaluator().policy_decision(slot) {
             Some(decision) if decision.action == Action::Permit => decision,
             _ if state.awaits_interface_address(slot) => return false,
-            _ if state.evaluator().is_kept_until_policy_confirmed(slot) => {
+            _ if state.evaluator().is_kept_despite_denial(slot) => {
                 // Keep the session from ageing out: both endpoints are alive and will retry.
                 state.sessions.restart_idle_timer(slot, state.clock.wrapping_ms_u32());
                 return false;
@@ -140,7 +139,7 @@ impl Forwarder {
     }
 
     /// Re-evaluates up to [`BATCH_MAX`] live sessions and revokes those that the policy denies, except those
-    /// that are kept while the policy is awaiting confirmation. With no policy, ends every session that is
+    /// whose denial may not last. With no policy, ends every session that is
     /// not shared with a peer.
     pub(in crate::engine) fn reevaluate_sessions(&mut self, state: &mut ShardState, slots: &[SlotId]) {
         let Some(policy) = state.policy.clone() else {
@@ -156,11 +155,8 @@ impl Forwarder {
         let tuples: ArrayVec<Tuple, BATCH_MAX> = flows.iter().map(|flow| flow.tuple).collect();
         let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
         policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
-        for ((slot, PolicyInput { zones: [from_zone, to_zone], tuple, is_dnat }), position) in
-            slots.iter().zip(flows).zip(positions)
-        {
-            let decision =
-                policy.evaluate_with_prefix_position(from_zone, to_zone, &tuple, is_dnat, position);
+        for ((slot, input), position) in slots.iter().zip(flows).zip(positions) {
+            let decision = policy.search(input.flow(), position, input.timed_rules());
             let decision = state.evaluator().reject_if_nat_invalid(*slot, decision);
             if decision.action == Action::Permit {
                 state.mark_evaluated_without_packet(*slot);
@@ -168,10 +164,12 @@ impl Forwarder {
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
                 state.settings().apply_policy_without_packet(*slot, &decision, now);
-            } else if state.evaluator().is_kept_until_policy_confirmed(*slot) {
+            } else if state.evaluator().is_kept_despite_denial(*slot) {
                 // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed
-                // or rolled back.
-                state.mark_evaluated_without_packet(*slot);
+                // or rolled back. If the time denies the session, its old stamp must still tell whether an edge did.
+                if !state.evaluator().is_denied_by_time(*slot) {
+                    state.mark_evaluated_without_packet(*slot);
+                }
             } else {
                 // A session that a peer owns stops forwarding here, but only the owner, which may be at
                 // another revision, ends it. Every sweep pass revisits the session, because this node may

@@ -11,15 +11,22 @@ use crate::engine::forwarder::park::may_reject_sessionless;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
 use crate::engine::{Forwarder, Frame, SessionFilter, ShardState, Verdict};
+use crate::names::ZoneId;
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{Egress, NextHop, PacketTuples, RouteResolution};
-use crate::session::record::cold_flag;
+use crate::session::record::{cold_flag, local_flag};
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
-use tidegate_rules::{Action, PolicyDecision};
+use tidegate_rules::{Action, Flow, PolicyDecision, TimedRules};
+
+/// Time after an edge in which a segment of a connection that it has ended gets resets. The first resets can have
+/// outdated sequence numbers, if another node forwarded the connection.
+const RESETS_AFTER_EDGE_MS: u64 = 30_000;
+/// Time that a standalone node needs to open its ports and read its routes. It restores its sessions before that.
+const STARTUP_MS: u64 = 2_000;
 
 /// Indicates whether a packet or the sweep found that a session must end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +53,7 @@ impl Forwarder {
         }
         if reason == DropReason::TcpNoSession
             && may_reject_sessionless(state)
-            && policy_requires_reset(state, ctx)
+            && (policy_requires_reset(state, ctx) || was_ended_by_recent_edge(state, ctx))
         {
             self.transmitter().send_reset_or_unreachable(state, frame.data(), ctx, now);
             if let Err(Some(await_verdict)) = self.send_reset_to_receiver(state, ctx, now) {
@@ -150,7 +157,7 @@ impl Forwarder {
 
 impl Transmitter<'_> {
     /// Drops a packet to a public NAT address that has no session, such as a late reply. A mid-stream TCP
-    /// segment gets a reset if any rule uses `tcp_rst` or `reject` and this node is in sync. A SYN (as in a
+    /// segment gets a reset if any rule uses `tcp_rst` or `reject`, or after an edge, and this node is in sync. A SYN (as in a
     /// port scan) never does.
     #[cold]
     pub(super) fn drop_unmatched_nat_packet(
@@ -163,7 +170,7 @@ impl Transmitter<'_> {
         let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
         let policy_sends_resets =
             state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
-        if is_midstream && policy_sends_resets && may_reject_sessionless(state) {
+        if is_midstream && (policy_sends_resets || is_edge_recent(state)) && may_reject_sessionless(state) {
             self.send_reset_or_unreachable(state, data, ctx, now);
         }
         Verdict::Drop(DropReason::NatMismatch)
@@ -171,7 +178,7 @@ impl Transmitter<'_> {
 
     /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
     ///
-    /// Resets both endpoints of a TCP connection if `action` is reject, or if the connection would otherwise
+    /// Resets both endpoints of a TCP connection if `action` is reject, if an edge denies it, or if it would otherwise
     /// continue in reverse. While the resets wait for a neighbour or the outbox, the session forwards nothing.
     pub(super) fn revoke_session(
         &mut self,
@@ -188,6 +195,13 @@ impl Transmitter<'_> {
             if !self.reset_both_endpoints(state, slot, trigger) {
                 return;
             }
+        } else if state.evaluator().is_denied_by_edge(slot) {
+            if state.clock.0 >= STARTUP_MS
+                || !state.sessions.cold_lines(slot).has_local_flag(local_flag::RESTORED)
+            {
+                state.ending().end_at_edge(slot);
+            }
+            return;
         } else if action == Action::Reject && is_open_connection(state, slot) {
             let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return };
             resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
@@ -256,19 +270,12 @@ impl Transmitter<'_> {
 /// Returns true if the policy requires resets for a TCP connection without a session, through either
 /// `tcp_rst` on a rule that would permit it or a `reject` rule. Checks both directions, because either
 /// endpoint may be the initiator, but a `reject` in the reverse direction counts only if the packet's own
-/// direction is denied. Returns false for a RST, a fragment, and a packet that is for this node or has no
-/// route.
+/// direction is denied.
 fn policy_requires_reset(state: &ShardState, ctx: &PacketContext) -> bool {
-    let L4::Tcp(segment) = &ctx.packet.l4_info else { return false };
     let Some(policy) = state.policy.as_ref().filter(|p| p.tcp().replies_to_sessionless_packets) else {
         return false;
     };
-    let is_resettable =
-        segment.flags & tcp_flags::RST == 0 && ctx.packet.fragmentation == Fragment::Unfragmented;
-    if !is_resettable || state.routes.is_local_address(ctx.tuple.dst) {
-        return false;
-    }
-    let Some(to_zone) = ctx.best_egress_zone(&state.routes) else { return false };
+    let Some(to_zone) = egress_zone_if_resettable(state, ctx) else { return false };
     // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
     let forward_decision =
         policy.evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated());
@@ -281,6 +288,34 @@ fn policy_requires_reset(state: &ShardState, ctx: &PacketContext) -> bool {
             permits_with_rst(&reverse_decision) || reverse_decision.action == Action::Reject
         }),
     }
+}
+
+/// Returns `None` for a RST, a fragment, and a packet that is for this node or has no route.
+fn egress_zone_if_resettable(state: &ShardState, ctx: &PacketContext) -> Option<ZoneId> {
+    let L4::Tcp(segment) = &ctx.packet.l4_info else { return None };
+    let is_resettable = segment.flags & tcp_flags::RST == 0
+        && ctx.packet.fragmentation == Fragment::Unfragmented
+        && !state.routes.is_local_address(ctx.tuple.dst);
+    is_resettable.then(|| ctx.best_egress_zone(&state.routes))?
+}
+
+fn is_edge_recent(state: &ShardState) -> bool {
+    state.activation.last_edge_at.is_some_and(|at| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
+        && state.policy().is_some_and(|policy| !policy.is_time_unknown())
+}
+
+/// Returns true shortly after an edge, if only the time denies the segment's connection in one of its directions.
+fn was_ended_by_recent_edge(state: &ShardState, ctx: &PacketContext) -> bool {
+    let Some(policy) = state.policy().filter(|_| is_edge_recent(state)) else { return false };
+    let Some(to_zone) = egress_zone_if_resettable(state, ctx) else { return false };
+    [([ctx.zone, to_zone], ctx.tuple), ([to_zone, ctx.zone], ctx.tuple.reversed())].iter().any(
+        |(zones, tuple)| {
+            let flow = Flow { zones: *zones, tuple, is_dnat: true };
+            let permits =
+                |timed_rules| policy.evaluate_with_timed_rules(flow, timed_rules).action == Action::Permit;
+            permits(TimedRules::MostLenient(None)) && !permits(TimedRules::InForce)
+        },
+    )
 }
 
 /// Returns the resets for those endpoints of a live connection that have a route. Returns `None` if a next

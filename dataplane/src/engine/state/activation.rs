@@ -9,15 +9,21 @@ use tidegate_rules::AddressListSnapshot;
 
 /// The number of earlier policies to which a rollback is recognized.
 const REMEMBERED_POLICIES_MAX: usize = 256;
+/// Far more edges than can pass between two visits of the sweep, and far fewer than there are stamps.
+const REMEMBERED_EDGES_MAX: u32 = 1 << 16;
 
 pub(in crate::engine) struct Activation {
     /// Current contents of the address lists. They persist across policy changes.
     pub(in crate::engine) address_lists: Arc<AddressListSnapshot>,
     /// Time at which a committed change of the address lists last took effect.
     pub(in crate::engine) lists_changed_at: Now,
-    /// Number of times a policy has been activated or withdrawn. `stamp` is derived from it.
+    /// Advances when a policy is activated or withdrawn, and at each edge of a schedule. `stamp` is derived from it.
     pub(in crate::engine) generation: u32,
     pub(in crate::engine) stamp: PolicyActivationStamp,
+    /// The number of generations before the current one that belong to the same policy, up to `REMEMBERED_EDGES_MAX`.
+    edge_count: u32,
+    /// Time at which the active policy's timed rules last switched.
+    pub(in crate::engine) last_edge_at: Option<Now>,
     pub(in crate::engine) activated_at: Now,
     /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
     /// back.
@@ -39,6 +45,8 @@ impl Activation {
             lists_changed_at: Now(0),
             generation: 0,
             stamp: PolicyActivationStamp::from(0),
+            edge_count: 0,
+            last_edge_at: None,
             activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
@@ -46,6 +54,23 @@ impl Activation {
             restored_period: None,
             history: VecDeque::new(),
         }
+    }
+
+    /// Makes every session due for re-evaluation.
+    pub(super) fn advance_stamp(&mut self, is_edge: bool) {
+        self.generation = self.generation.wrapping_add(1);
+        self.stamp = PolicyActivationStamp::from(self.generation);
+        self.edge_count = if is_edge { REMEMBERED_EDGES_MAX.min(self.edge_count + 1) } else { 0 };
+        self.last_edge_at = None;
+    }
+
+    /// Returns true if `stamp` is outdated, and only because of edges.
+    pub(super) fn is_outdated_by_edges(&self, stamp: PolicyActivationStamp) -> bool {
+        (1..=self.edge_count).contains(&stamp.age(self.generation))
+    }
+
+    pub(super) fn stamp_of_previous_policy(&self) -> PolicyActivationStamp {
+        PolicyActivationStamp::from(self.generation.wrapping_sub(self.edge_count + 1))
     }
 
     pub(in crate::engine) fn record_policy(&mut self, contents_hash: u64, now: Now) {

@@ -13,7 +13,7 @@ use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 use std::sync::Arc;
-use tidegate_rules::{Action, PolicyDecision, SetupAck};
+use tidegate_rules::{Action, Flow, PolicyDecision, SetupAck, TimedRules};
 
 impl ShardState {
     /// Shares the FTP ALG state with the node's other engines. Call this before the first packet.
@@ -54,15 +54,14 @@ impl ShardState {
         let open: OpenPinhole = self.alg.match_pinhole(&self.sessions, ctx, to, now)?;
         let ([from, to], control_tuple) = (open.control_zones(), open.control_tuple());
         let real = self.nat.tuple_after_dnat(&self.routes, from, control_tuple);
-        let decision = self.policy.as_ref()?.for_existing_sessions().evaluate_with_dnat_flag(
-            from,
-            to,
-            &real,
-            real != control_tuple,
-        );
-        if decision.action != Action::Permit || !decision.is_ftp_control {
-            return None;
-        }
+        let policy = self.policy.as_ref()?.for_existing_sessions();
+        let control = Flow { zones: [from, to], tuple: &real, is_dnat: real != control_tuple };
+        // The control session may belong to another shard, so the rule that keeps it is not known.
+        let decision = [TimedRules::InForce, TimedRules::OrKeeping(None)]
+            .into_iter()
+            .map(|timed_rules| policy.evaluate_with_timed_rules(control, timed_rules))
+            .find(|decision| decision.action == Action::Permit)
+            .filter(|decision| decision.is_ftp_control)?;
         let setup_ack =
             if self.replication.peers_support_format_1() { decision.setup_ack } else { SetupAck::None };
         let decision = PolicyDecision { is_ftp_control: false, setup_ack, ..decision };

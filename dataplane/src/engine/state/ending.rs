@@ -49,6 +49,21 @@ impl Ending<'_> {
         self.end_session_with_claim(slot, EndReason::Aged, Some(DeletionClaim::IdleDisplacement));
     }
 
+    /// Ends a session that an edge has denied, and queues the resets for an open connection. Does nothing while the
+    /// queue is full, so the sweep finds the session again.
+    pub(in crate::engine) fn end_at_edge(&mut self, slot: SlotId) {
+        self.leave_fastpath(slot);
+        let hot = self.sessions.hot(slot);
+        if hot.protocol == proto::TCP && !State::from_u8(hot.connection_state).is_closing() {
+            if !self.reset_queue.has_room_for_session() {
+                return;
+            }
+            let resets = self.resets_for(slot, EndReason::Denied);
+            self.push_resets(resets, true);
+        }
+        self.end_session_with_claim(slot, EndReason::Denied, None);
+    }
+
     /// Queues the resets of a displaced session, unless a peer's refusal has removed its tombstone.
     pub(super) fn release_held_resets(&mut self, id: SessionId, is_confirmed: bool) {
         if let Some(resets) = self.reset_queue.held.release(id)
@@ -78,22 +93,23 @@ impl Ending<'_> {
 
     fn required_resets(&mut self, slot: SlotId, reason: EndReason) -> Option<SessionResets> {
         self.leave_fastpath(slot);
-        if !self.evaluator().needs_resets(slot) {
-            return None;
-        }
+        self.evaluator().needs_resets(slot).then(|| self.resets_for(slot, reason))
+    }
+
+    fn resets_for(&self, slot: SlotId, reason: EndReason) -> SessionResets {
         let was_on_peer: bool = !self.replication.was_last_packet_local(self.sessions, slot);
         let idle_ms: u64 = u64::from(self.sessions.hot(slot).idle_ms(self.clock.wrapping_ms_u32()));
         let was_on_standby = was_on_peer
             && idle_ms + TAKEOVER_OVERLAP_MS < self.clock.ms_since(self.reset_queue.last_standby_at);
         // By the time that a connection expires, live peers have reported its last packet.
         let may_be_outdated: bool = was_on_peer
-            && (reason == EndReason::Cleared
+            && (matches!(reason, EndReason::Cleared | EndReason::Denied)
                 || self
                     .cluster_view
                     .as_ref()
                     .is_some_and(|it| self.ownership().involves_lost_peer(it, slot)));
         let step: ResetStep = if may_be_outdated { ResetStep::ResetThenProbe } else { ResetStep::Reset };
-        Some(SessionResets { resets: self.router().resets(slot), step, was_on_standby })
+        SessionResets { resets: self.router().resets(slot), step, was_on_standby }
     }
 
     fn is_replicated(&self, slot: SlotId) -> bool {

@@ -8,7 +8,7 @@ use crate::engine::state::borrowers::Evaluator;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::state::ownership::is_open_connection;
 use crate::engine::{ShardState, hot_flag};
-use crate::names::ZoneId;
+use crate::names::{RuleId, ZoneId};
 use crate::session::record::local_flag;
 use crate::session::replica::{DeletionClaim, PolicyVersion};
 use crate::session::{Direction, State};
@@ -16,7 +16,7 @@ use crate::table::SlotId;
 use crate::time::Now;
 use std::cmp::Ordering;
 use tidegate_rules::timeouts::TimeoutClass;
-use tidegate_rules::{Action, Policy, PolicyDecision};
+use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
 
 /// The inputs for evaluating a live session against the rules.
 #[derive(Clone, Copy, Debug)]
@@ -25,16 +25,43 @@ pub(in crate::engine) struct PolicyInput {
     pub(in crate::engine) tuple: Tuple,
     /// True if the flow was addressed to a public address and translated by destination NAT.
     pub(in crate::engine) is_dnat: bool,
+    /// The rule that last permitted the session.
+    rule: RuleId,
 }
 
 impl PolicyInput {
     pub(in crate::engine) fn evaluate(&self, policy: &Policy) -> PolicyDecision {
-        policy.for_existing_sessions().evaluate_with_dnat_flag(
-            self.zones[0],
-            self.zones[1],
-            &self.tuple,
-            self.is_dnat,
-        )
+        policy.for_existing_sessions().evaluate_with_timed_rules(self.flow(), self.timed_rules())
+    }
+
+    pub(in crate::engine) fn flow(&self) -> Flow<'_> {
+        Flow { zones: self.zones, tuple: &self.tuple, is_dnat: self.is_dnat }
+    }
+
+    /// A multicast session has a rule for each egress zone, but records only one, so `keep_sessions` skips it.
+    pub(in crate::engine) fn timed_rules(&self) -> TimedRules {
+        if self.tuple.dst.is_multicast() {
+            TimedRules::InForce
+        } else {
+            TimedRules::OrKeeping(Some(self.rule))
+        }
+    }
+
+    /// Returns the decision that permits the session at the right time. Returns `None` without timed rules.
+    fn permit_at_any_time(&self, policy: &Policy) -> Option<PolicyDecision> {
+        let lenient = TimedRules::MostLenient(Some(self.rule));
+        (policy.has_timed_rules() && !self.tuple.dst.is_multicast())
+            .then(|| policy.for_existing_sessions().evaluate_with_timed_rules(self.flow(), lenient))
+            .filter(|decision| decision.action == Action::Permit)
+    }
+
+    /// Returns the decision from which a replica or a restored session takes its rule and timeout. That is
+    /// `current`, unless the time is unknown or denies the session, which must then last until it has been judged.
+    pub(super) fn decision_for_settings(&self, policy: &Policy, current: PolicyDecision) -> PolicyDecision {
+        match current.action == Action::Permit && !policy.is_time_unknown() {
+            true => current,
+            false => self.permit_at_any_time(policy).unwrap_or(current),
+        }
     }
 }
 
@@ -50,9 +77,11 @@ impl Evaluator<'_> {
     #[inline]
     pub(in crate::engine) fn policy_input_in_zones(&self, slot: SlotId, zones: [ZoneId; 2]) -> PolicyInput {
         let tuple: Tuple = self.nat.tuple_with_real_addresses(self.sessions, slot);
+        let rule: RuleId = self.sessions.cold_lines(slot).rule;
         match self.alg.parent_of(slot) {
             None => PolicyInput {
                 zones,
+                rule,
                 tuple,
                 is_dnat: self.is_dnat_flow(
                     zones[Direction::Original],
@@ -66,7 +95,7 @@ impl Evaluator<'_> {
                     control_tuple(self.sessions, self.nat, slot, &parent),
                 );
                 let tuple = self.nat.tuple_after_dnat(self.routes, zones[Direction::Original], control);
-                PolicyInput { zones, tuple, is_dnat: tuple != control }
+                PolicyInput { zones, tuple, is_dnat: tuple != control, rule }
             }
         }
     }
@@ -123,17 +152,35 @@ impl Evaluator<'_> {
         Some(self.reject_if_nat_invalid(slot, self.policy_input(slot).evaluate(self.policy.as_ref()?)))
     }
 
-    /// Returns true if a session that the active policy does not permit must be kept, because that policy may
-    /// not last: it is awaiting confirmation, or a newer revision has permitted the session. Blocked and
+    /// Returns true if only the time keeps the policy from permitting the session.
+    pub(in crate::engine) fn is_denied_by_time(&self, slot: SlotId) -> bool {
+        self.policy.as_ref().filter(|policy| policy.has_timed_rules()).is_some_and(|policy| {
+            let input = self.policy_input(slot);
+            input.evaluate(policy).action != Action::Permit && input.permit_at_any_time(policy).is_some()
+        })
+    }
+
+    /// Returns true if the session is denied because of an edge, and not because the policy or a list has changed.
+    pub(in crate::engine) fn is_denied_by_edge(&self, slot: SlotId) -> bool {
+        self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
+            && self.is_denied_by_time(slot)
+    }
+
+    /// Returns true if a session that the active policy does not permit must be kept, because the denial may
+    /// not last: the policy is awaiting confirmation, a newer revision has permitted the session, or the time is unknown. Blocked and
     /// multicast sessions are never kept. Neither is a non-TCP session that has lost only its NAT address,
     /// because its next packet creates a new session.
-    pub(in crate::engine) fn is_kept_until_policy_confirmed(&self, slot: SlotId) -> bool {
+    pub(in crate::engine) fn is_kept_despite_denial(&self, slot: SlotId) -> bool {
         let Some(policy) = self.policy else { return false };
+        if policy.is_time_unknown() && self.is_denied_by_time(slot) {
+            return true;
+        }
+        let is_on_trial: bool = self.activation.is_unconfirmed && !self.is_denied_by_edge(slot);
         let is_policy_outdated: bool = self.replication.is_enabled()
             && self.sessions.cold_lines(slot).policy_revision > policy.revision()
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
         let hot = self.sessions.hot(slot);
-        if !is_policy_outdated && !self.activation.is_unconfirmed || is_multicast_session(hot) {
+        if !is_policy_outdated && !is_on_trial || is_multicast_session(hot) {
             return false;
         }
         let decision: PolicyDecision = self.policy_input(slot).evaluate(policy);

@@ -62,7 +62,7 @@ use crate::engine::state::counters::EngineCounters;
 use crate::engine::state::events::EventQueue;
 use crate::route::{RouteSnapshot, SnapshotChanges};
 use crate::session::owner::ClusterLivenessView;
-use crate::table::{PolicyActivationStamp, SessionTable, SlotId, TableError};
+use crate::table::{SessionTable, SlotId, TableError};
 use crate::time::Now;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -200,18 +200,36 @@ impl ShardState {
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);
         self.activation.record_policy(policy.contents_hash(), self.clock);
-        if policy.tcp().has_tcp_rst_rules {
+        if policy.tcp().has_tcp_rst_rules || policy.has_timed_rules() {
             self.reset_queue.allocate(self.config.session_capacity);
         }
         if self.router().paths().uplinks != policy.uplinks() {
             self.routing.egress_generation = self.routing.egress_generation.wrapping_add(1);
             self.routing.change.record(true);
         }
-        self.advance_policy_stamp();
+        self.advance_policy_stamp(false);
+        if policy.has_timed_rules() {
+            // Sessions from peers or from a file may have crossed an edge that this shard has not seen.
+            self.advance_policy_stamp(true);
+        }
         let previous =
             self.policy.replace(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
         self.reload_min_replication_age();
         previous
+    }
+
+    /// Replaces the active policy with the same one at another time ([`Policy::at_time`]). This is no activation, so
+    /// an unconfirmed policy stays unconfirmed. Does nothing for another revision, or if the same rules are in force.
+    pub fn switch_timed_rules(&mut self, policy: &Policy, now: Now) {
+        if self
+            .policy
+            .as_ref()
+            .is_some_and(|it| it.revision() == policy.revision() && !it.has_same_rules_in_force(policy))
+        {
+            self.policy = Some(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
+            self.advance_policy_stamp(true);
+            self.activation.last_edge_at = Some(now);
+        }
     }
 
     /// Replaces the contents of the address lists. New flows use them immediately, and live sessions once
@@ -228,14 +246,13 @@ impl ShardState {
     /// Removes the session from the fast path and marks it for re-evaluation, as after a policy change.
     pub(in crate::engine) fn mark_for_reevaluation(&mut self, slot: SlotId) {
         self.sessions.unoffload(slot);
-        self.sessions.hot_mut(slot).policy_stamp =
-            PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
+        self.sessions.hot_mut(slot).policy_stamp = self.activation.stamp_of_previous_policy();
     }
 
     /// Deactivates the policy and returns it.
     pub(in crate::engine) fn withdraw_policy(&mut self) -> Option<Arc<Policy>> {
         self.activation.is_unconfirmed = false;
-        self.advance_policy_stamp();
+        self.advance_policy_stamp(false);
         self.policy.take()
     }
 
@@ -301,9 +318,8 @@ impl ShardState {
         self.sessions.make_resident()
     }
 
-    fn advance_policy_stamp(&mut self) {
-        self.activation.generation = self.activation.generation.wrapping_add(1);
-        self.activation.stamp = PolicyActivationStamp::from(self.activation.generation);
+    fn advance_policy_stamp(&mut self, is_edge: bool) {
+        self.activation.advance_stamp(is_edge);
         self.sessions.fastpath_mut().invalidate_all();
     }
 

@@ -252,13 +252,17 @@ impl SessionSettings<'_> {
         let cold = self.sessions.cold_lines(slot);
         // If the session was already evaluated under the active policy revision, reuse its rule instead of
         // searching. The owner does search, because it must end a session that a list or block has denied since.
+        // With timed rules, every node does, because the record may have crossed an edge.
         let is_same_revision = cold.policy_revision == policy.revision()
+            && !policy.has_timed_rules()
             && !self.ownership().is_local_owner(slot)
             && !flow.tuple.dst.is_multicast();
         let cached_decision = is_same_revision
             .then(|| policy.evaluate_already_matched_rule(cold.rule, flow.zones[0], &flow.tuple))
             .flatten();
         let decision = cached_decision.unwrap_or_else(|| flow.evaluate(&policy));
+        let is_permitted: bool = decision.action == Action::Permit;
+        let decision = flow.decision_for_settings(&policy, decision);
         let decision = PolicyDecision {
             timeout_class: self.evaluator().multicast_timeout_class(
                 self.sessions.hot(slot),
@@ -267,13 +271,16 @@ impl SessionSettings<'_> {
             ),
             ..decision
         };
-        if decision.action == Action::Permit && cold.policy_revision < policy.revision() {
+        if decision.action == Action::Permit
+            && (cold.policy_revision < policy.revision()
+                || cold.policy_revision == policy.revision() && policy.has_timed_rules())
+        {
             self.record_rule(slot, &decision);
         }
         // Leave a denied replica marked as unevaluated. The sweep then revisits it, and ends it if this node
         // has become the owner.
         let stale_stamp = PolicyActivationStamp::from(self.activation.generation.wrapping_sub(1));
-        let stamp = if decision.action == Action::Permit { self.activation.stamp } else { stale_stamp };
+        let stamp = if is_permitted { self.activation.stamp } else { stale_stamp };
         let hot = self.sessions.hot_mut(slot);
         hot.policy_stamp = stamp;
         hot.flags |= hot_flag::NEEDS_REEVALUATION;

@@ -311,10 +311,10 @@ Examples:
         /// client, the default is that uplink.
         #[arg(long, value_name = "INTERFACE", requires = "source")]
         interface: Option<String>,
-        /// Use the policy that was active at this time. Give a UTC time, or a duration such as 2h for two
-        /// hours ago. Requires a cluster.
+        /// Use the policy and the schedules as of this time. Give a time, which is in UTC unless it has an offset, or
+        /// a duration such as 2h for two hours ago. A past time requires a cluster.
         ///
-        /// The current zones and routes are still used.
+        /// A future time uses the current policy. The current zones and routes are always used.
         #[arg(long, value_name = "DURATION|TIME", requires = "source")]
         at: Option<String>,
     },

@@ -94,6 +94,8 @@ struct PolicyActivator<'a> {
     /// cluster had no policy.
     last_handled_revision: Option<Option<RevisionAndHash>>,
     pending_activation: Option<PendingPolicyActivation>,
+    /// True while the policy has timed rules, so that the members' clocks are being compared.
+    has_compared_clocks: bool,
 }
 
 impl<'a> PolicyActivator<'a> {
@@ -110,6 +112,7 @@ impl<'a> PolicyActivator<'a> {
             policy_updates,
             last_handled_revision: None,
             pending_activation: None,
+            has_compared_clocks: false,
         }
     }
 
@@ -247,6 +250,11 @@ impl<'a> PolicyActivator<'a> {
         self.replication.send_name_table_to_shards();
         // Load the address lists first, so that no rule is evaluated against a list that is still empty.
         self.core.address_lists.reconcile_with_cluster(Some(self.cluster));
+        // Without the time, the first scheduled rule would interrupt the connections that it permits.
+        if active_policy.policy.has_timed_rules() && !self.has_compared_clocks {
+            crate::schedules::compare_clocks(self.core, self.replication, &active_policy).await;
+        }
+        self.has_compared_clocks = active_policy.policy.has_timed_rules();
         let policy_delivery_serial = match desired.confirm_deadline {
             Some(_) => self.core.update_delivery.set_unconfirmed_policy(active_policy.policy.clone()),
             None => self.core.update_delivery.set_policy(Some(active_policy.policy.clone())),

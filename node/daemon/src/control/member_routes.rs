@@ -13,12 +13,14 @@ use super::{drills, events, explain, gateway, redundancy};
 use crate::health::min_age;
 use crate::neighbours;
 use crate::node::Node;
+use crate::schedules;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{Method, header};
 use futures::{FutureExt, StreamExt};
 use std::sync::{Arc, Weak};
+use tidegate_api::WallClockQuery;
 use tidegate_api::request::{self, MemberCaller};
 use tidegate_sync_net::cluster::{NodeRequest, NodeRequestHandler, NodeResponse};
 use tower::util::ServiceExt;
@@ -60,6 +62,9 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_stream(request::WatchDrops, drop_watch::watch_on_member_request)
         .route_stream_with_operator(request::Capture, capture::capture_for_member)
         .route_json(request::Clock, capture::uptime_us_for_member)
+        .route_json(request::WallClock, async |node: Arc<Node>, query: WallClockQuery| {
+            Ok(schedules::report_wall_clock(&node.core, &query))
+        })
         .route_stream(request::LocalTopHosts, hosts::top_talkers_on_member_request)
         .route_json(request::ExplainHostLocally, explain::host::explain_local)
         .route_json(request::RecentDrops, async |node: Arc<Node>| Ok(min_age::recent_drops(&node).await))

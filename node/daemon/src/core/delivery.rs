@@ -4,6 +4,7 @@
 //! Each worker has one task per kind of update, which reads the desired state from a `watch` channel. A slow
 //! worker skips outdated values but always receives the latest.
 
+use super::schedule_clock::{EDGE_CHECK_INTERVAL, ScheduleClock};
 use futures::FutureExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +57,7 @@ impl UpdateDelivery {
         workers: &NodeWorkers,
         policy: Option<Arc<Policy>>,
         lists: AddressListReceiver,
+        clock: &Arc<ScheduleClock>,
         updates: watch::Receiver<MirrorUpdate>,
         tasks: &mut JoinSet<()>,
     ) -> UpdateDelivery {
@@ -75,6 +77,7 @@ impl UpdateDelivery {
                         worker,
                         desired_policy.subscribe(),
                         lists.clone(),
+                        clock.clone(),
                         sender,
                     )
                     .boxed(),
@@ -249,12 +252,23 @@ async fn deliver_policies(
     worker: u16,
     mut desired: watch::Receiver<DesiredPolicy>,
     lists: AddressListReceiver,
+    clock: Arc<ScheduleClock>,
     acked_serial: watch::Sender<u64>,
 ) {
-    while desired.changed().await.is_ok() {
+    let mut delivered: Option<Arc<Policy>> =
+        desired.borrow().policy.clone().filter(|_| !desired.has_changed().unwrap_or(true));
+    loop {
+        tokio::select! {
+            changed = desired.changed() => if changed.is_err() {
+                return;
+            },
+            () = deliver_edges(&workers, worker, delivered.as_deref(), &clock) => {}
+        }
         loop {
             let DesiredPolicy { delivery_serial, policy, is_unconfirmed } =
                 desired.borrow_and_update().clone();
+            let policy: Option<Arc<Policy>> = policy.map(|it| Arc::new(it.at_time(clock.now())));
+            delivered.clone_from(&policy);
             // The worker returns the previous policy, so that the last reference is dropped here and not on
             // the worker.
             let lists = lists.clone();
@@ -274,6 +288,25 @@ async fn deliver_policies(
                 Err(WorkerUnresponsive(_)) => warn_and_delay_retry(worker, "policy").await,
             }
         }
+    }
+}
+
+/// Switches the timed rules of `policy`, which the worker has, whenever the time requires it. Never returns.
+async fn deliver_edges(workers: &NodeWorkers, worker: u16, policy: Option<&Policy>, clock: &ScheduleClock) {
+    let Some(policy) = policy.filter(|it| it.has_timed_rules()) else { return std::future::pending().await };
+    let mut delivered: Option<Arc<Policy>> = None;
+    loop {
+        let current: Arc<Policy> = Arc::new(policy.at_time(clock.now()));
+        if !delivered.as_ref().is_some_and(|it| it.has_same_rules_in_force(&current)) {
+            let next: Arc<Policy> = current.clone();
+            let switch = workers
+                .run_on_worker(worker, move |engine, now| engine.shard_state.switch_timed_rules(&next, now));
+            delivered = switch.await.ok().map(|()| current);
+            if delivered.is_none() {
+                warn_and_delay_retry(worker, "schedules").await;
+            }
+        }
+        tokio::time::sleep(EDGE_CHECK_INTERVAL).await;
     }
 }
 
@@ -451,6 +484,7 @@ mod tests {
             &workers,
             None,
             watch::Sender::default().subscribe(),
+            &Arc::new(ScheduleClock::new(false)),
             mirror.subscribe_updates(),
             &mut tasks,
         );
@@ -469,8 +503,14 @@ mod tests {
         let (_, mirror) = tidegate_netlink::KernelMirror::new(Vec::new());
         let workers = NodeWorkers::new(Arc::new(FakeWorkers::start(2, 1000, &[])));
         let (mut tasks, lists) = (JoinSet::new(), watch::Sender::default());
-        let delivery =
-            UpdateDelivery::start(&workers, None, lists.subscribe(), mirror.subscribe_updates(), &mut tasks);
+        let delivery = UpdateDelivery::start(
+            &workers,
+            None,
+            lists.subscribe(),
+            &Arc::new(ScheduleClock::new(false)),
+            mirror.subscribe_updates(),
+            &mut tasks,
+        );
         assert!(delivery.wait_for_address_list_acks(Duration::from_secs(30)).await);
         let blocked_addresses = Arc::new(AddressRanges::from_prefixes(&["192.0.2.1/32".parse().unwrap()]));
         lists.send_replace(Arc::new(AddressListSnapshot { blocked_addresses, ..Default::default() }));
@@ -502,6 +542,7 @@ mod tests {
             &workers,
             None,
             watch::Sender::default().subscribe(),
+            &Arc::new(ScheduleClock::new(false)),
             mirror.subscribe_updates(),
             &mut tasks,
         );

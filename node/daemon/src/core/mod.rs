@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `delivery` | Delivers policies, routes and other updates to the workers |
 //! | `list_store` | The active address lists and blocked addresses |
+//! | `schedule_clock` | The time by which scheduled rules are judged |
 //! | `membership` | The cluster handle, and the committed and enforced policy revisions |
 //! | `journal` | The persistent event journal behind `tidegate events` |
 //! | `followers` | The state of the services that follow redundancy groups |
@@ -19,11 +20,13 @@ mod list_files;
 pub(crate) mod list_store;
 pub(crate) mod membership;
 pub(crate) mod problems;
+pub(crate) mod schedule_clock;
 
 use crate::core::delivery::UpdateDelivery;
 use crate::core::journal::EventJournal;
 use crate::core::list_store::AddressListStore;
 use crate::core::membership::ClusterMembership;
+use crate::core::schedule_clock::ScheduleClock;
 use crate::policy::{ActivePolicy, PolicyStore};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +34,7 @@ use tidegate_config::Config;
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::{MirrorHandle, NeighbourResolver, PortZoneBinding};
-use tidegate_rules::Policy;
+use tidegate_rules::{Policy, ScheduleTime};
 use tidegate_sync::cluster::Role;
 use tidegate_workers::NodeWorkers;
 use tidegate_workers::dataplane::PortControl;
@@ -46,6 +49,7 @@ pub(crate) struct NodeCore {
     pub policy: Arc<PolicyStore>,
     /// Contents of the address lists, and the blocked addresses.
     pub address_lists: AddressListStore,
+    pub schedule_clock: Arc<ScheduleClock>,
     /// Delivers policies and routes to the workers.
     pub update_delivery: UpdateDelivery,
     /// Mirror of the kernel's network tables.
@@ -83,9 +87,18 @@ impl NodeCore {
             .collect()
     }
 
-    /// Returns `policy` with the current contents of the address lists.
-    pub(crate) fn policy_with_current_address_lists(&self, policy: &Policy) -> Policy {
-        policy.with_address_lists(&self.address_lists.subscribe_addresses().borrow())
+    /// Returns `policy` at `time`, with the current contents of the address lists.
+    pub(crate) fn policy_with_current_address_lists(&self, policy: &Policy, time: ScheduleTime) -> Policy {
+        policy.at_time(time).with_address_lists(&self.address_lists.subscribe_addresses().borrow())
+    }
+
+    /// Returns the time for questions about any policy. Members compare their clocks only while the active policy has
+    /// timed rules, so it is otherwise this node's own time.
+    pub(crate) fn time_for_queries(&self) -> ScheduleTime {
+        match self.policy.active_policy().is_some_and(|it| it.policy.has_timed_rules()) {
+            true => self.schedule_clock.now(),
+            false => ScheduleClock::new(false).now(),
+        }
     }
 
     /// Returns the node's member name, or its configured name if it is standalone.

@@ -7,6 +7,7 @@ use crate::core::NodeCore;
 use crate::core::delivery::UpdateDelivery;
 use crate::core::journal::{EventJournal, JournalEvent};
 use crate::core::list_store::AddressListStore;
+use crate::core::schedule_clock::ScheduleClock;
 use crate::drills::faults::FaultInjector;
 use crate::drills::running::DrillCoordinatorState;
 use crate::gateway;
@@ -57,7 +58,7 @@ use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::{KernelMirror, MirrorHandle, NeighbourResolver};
-use tidegate_rules::AddressListSnapshot;
+use tidegate_rules::{AddressListSnapshot, Policy, ScheduleTime};
 use tidegate_sync::replication::saved_sessions::SavedSessions;
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_workers::NodeWorkers;
@@ -86,6 +87,7 @@ pub(crate) struct NodeAssemblyInputs {
     pub policy_store: Arc<PolicyStore>,
     /// The policy from the local file. A cluster member has none yet, because it gets the cluster's later.
     pub active_policy: Option<Arc<ActivePolicy>>,
+    pub schedule_clock: Arc<ScheduleClock>,
     /// The result of the first check that kernel forwarding is off.
     pub fail_closed_guard_status: GuardStatus,
     pub member_starter: MemberStarter,
@@ -133,8 +135,15 @@ pub(crate) fn assemble_node(
             saved_sessions::restore(saved, &params.policy_store.name_registry(), &config, engines);
         }
     };
-    let dataplane: Dataplane =
-        start_dataplane(&config, params.incarnation, active_policy, restore_sessions, limit_reporter, tasks)?;
+    let dataplane: Dataplane = start_dataplane(
+        &config,
+        params.incarnation,
+        active_policy,
+        params.schedule_clock.now(),
+        restore_sessions,
+        limit_reporter,
+        tasks,
+    )?;
     let session_watchers: Arc<WatcherRegistry> =
         WatcherRegistry::new(dataplane.workers.clone(), config.exports_all_sessions());
     let flow_logs: Arc<FlowLogs> = Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, tasks));
@@ -142,6 +151,7 @@ pub(crate) fn assemble_node(
         &dataplane.workers,
         active_policy.map(|p| p.policy.clone()),
         dataplane.list_store.subscribe_addresses(),
+        &params.schedule_clock,
         dataplane.mirror_handle.subscribe_updates(),
         tasks,
     );
@@ -155,6 +165,7 @@ pub(crate) fn assemble_node(
         workers: dataplane.workers,
         policy: params.policy_store,
         address_lists: dataplane.list_store,
+        schedule_clock: params.schedule_clock,
         update_delivery,
         kernel_mirror: dataplane.mirror_handle,
         neighbour_resolver: dataplane.neighbour_resolver,
@@ -226,6 +237,7 @@ fn start_dataplane(
     config: &Config,
     incarnation: u32,
     active_policy: Option<&ActivePolicy>,
+    time: ScheduleTime,
     restore_sessions: impl FnOnce(&mut [ReplicatedEngine]),
     limit_reporter: LimitReporter,
     tasks: &mut JoinSet<()>,
@@ -262,7 +274,7 @@ fn start_dataplane(
         let address_lists: Arc<AddressListSnapshot> = list_store.subscribe_addresses().borrow().clone();
         let mut engines: Vec<ReplicatedEngine> = build_engines(
             config,
-            active_policy,
+            active_policy.map(|it| Arc::new(it.policy.at_time(time))),
             address_lists,
             &engine_params,
             redundancy.active_groups(),
@@ -389,6 +401,10 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
         .boxed(),
     );
     tasks.spawn(node.list_freshness.clone().follow_members(core.clone(), node.replication.clone()).boxed());
+    tasks.spawn(
+        crate::schedules::run_schedules(core.clone(), node.replication.clone(), node.problems.clone())
+            .boxed(),
+    );
     tasks.spawn(lists::save_periodically(core.clone(), node.problems.clone()).boxed());
     tasks.spawn(
         gateway::run_gateway(
@@ -405,7 +421,7 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
 /// Builds one engine per worker, each with its share of the session table.
 fn build_engines(
     config: &Config,
-    active_policy: Option<&ActivePolicy>,
+    policy: Option<Arc<Policy>>,
     address_lists: Arc<AddressListSnapshot>,
     engine_params: &SharedEngineParams,
     active_groups: Arc<ActiveGroups>,
@@ -457,8 +473,8 @@ fn build_engines(
             engine.shard_state.attach_fastpath(memory);
         }
         engine.shard_state.set_address_lists(address_lists.clone());
-        match active_policy {
-            Some(active_policy) => _ = engine.set_policy(active_policy.policy.clone()),
+        match &policy {
+            Some(policy) => _ = engine.set_policy(policy.clone()),
             // A node that starts without a policy may allocate no NAT ports yet. A cluster member gets them
             // from the cluster later.
             None => engine.shard_state.set_snat_port_blocks(PortBlocks::NONE),

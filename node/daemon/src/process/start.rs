@@ -5,6 +5,7 @@ use crate::cluster::{MemberStarter, run_policy_activation};
 use crate::control::{self, ControlSocket, control_router, metrics_router};
 use crate::core::journal;
 use crate::core::journal::JournalEvent;
+use crate::core::schedule_clock::ScheduleClock;
 use crate::drills::faults::FaultInjector;
 use crate::node::Node;
 use crate::policy::{ActivePolicy, PolicyLoadError, PolicyStore};
@@ -346,6 +347,7 @@ async fn start_node(
         incarnation,
         policy_store,
         active_policy,
+        schedule_clock: Arc::new(ScheduleClock::new(member_cluster.is_some())),
         fail_closed_guard_status,
         member_starter: member_starter.with_incarnation(incarnation),
         fault_injector: faults,

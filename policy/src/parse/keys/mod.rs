@@ -45,6 +45,7 @@ crate::table_keys! {
         "address_set": List(&Table(&ADDRESS_SET_KEYS)), Optional;
         "address_list": List(&Table(&ADDRESS_LIST_KEYS)), Optional, format 6;
         "application": List(&Table(&APPLICATION_KEYS)), Optional;
+        "schedule": List(&Table(&SCHEDULE_KEYS)), Optional, format 12;
         "rule": List(&Table(&RULE_KEYS)), Optional;
     }
 }

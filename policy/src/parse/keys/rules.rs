@@ -108,6 +108,25 @@ crate::table_keys! {
         "icmp_code": Integer(0, 0), Optional, format 2;
     }
 
+    /// A [schedule](../operating/schedules.md) is a named set of times at which rules are in force. It needs `weekly`,
+    /// `start` or `end`. A policy can have up to 1024 schedules.
+    pub(crate) const SCHEDULE_KEYS {
+        /// Name of the schedule.
+        "name": Text("name"), Required, format 12;
+        /// Comment on the schedule.
+        "description": Text("text"), Optional, format 12;
+        /// The time zone of all the schedule's times.
+        "time_zone": Text(r#"name such as `"Europe/Berlin"` or `"UTC"`"#), Required, format 12;
+        /// The windows in each week. Days are `mon` to `sun` or their full names, in any letter case. They can form
+        /// lists and ranges, such as `mon,wed` and `fri-mon`. Times may have seconds. The end is exclusive, and may be
+        /// `24:00`. A window that ends before it starts, such as `sat 22:00-02:00`, continues into the next day.
+        "weekly": Texts(r#"up to 256 windows such as `"mon-fri 08:00-18:00"`"#), Implied("all week"), format 12;
+        /// The schedule is closed before this time.
+        "start": Text(r#"local time such as `"2027-03-01 00:00"`"#), Optional, format 12;
+        /// The schedule is closed from this time on.
+        "end": Text(r#"local time such as `"2027-04-01 00:00"`"#), Optional, format 12;
+    }
+
     /// Rules decide which flows may pass through the firewall. Rules are evaluated in file order, and the
     /// first matching rule applies. A flow that matches no rule is denied. A policy can have up to 65535
     /// rules.
@@ -116,7 +135,7 @@ crate::table_keys! {
     /// evaluated last. To preserve the Junos order, `tidegate policy import` places Junos global policies
     /// after the other rules.
     ///
-    /// - `tcp_rst`, `tcp_checks`, `sync`, `setup_ack` and `critical` are valid only with `action = "permit"`.
+    /// - `tcp_rst`, `tcp_checks`, `sync`, `setup_ack`, `critical` and `keep_sessions` are valid only with `action = "permit"`.
     /// `limit` has no effect with any other action.
     /// - You can omit the brackets around a list with one element, as in `source = "any"`.
     pub(crate) const RULE_KEYS {
@@ -173,6 +192,13 @@ crate::table_keys! {
         /// [NAT](../operating/nat.md). The rule does not match if the client connects directly to the
         /// server's real address.
         "translated": Boolean, Literal("false"), format 6;
+        /// The rule is in force only while one of these [schedules](#schedule) is open. At other times, it is skipped.
+        "schedule": Texts("up to 64 schedule names"), Implied("always in force"), format 12;
+        /// The rule is skipped from this time on.
+        "expires": Text(r#"time with an offset, such as `"2027-03-15T18:00:00+01:00"`"#), Optional, format 12;
+        /// The rule's sessions that [continue](../operating/schedules.md#running-connections) when its schedule closes
+        /// or it expires.
+        "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""none""#), format 12;
         /// If `false`, the rule is disabled and matches no traffic.
         "enabled": Boolean, Literal("true");
     }

@@ -48,7 +48,7 @@ impl ReplicaApplier<'_> {
             DeletionClaim::PolicyDenial(version) => {
                 self.evaluator().policy_version() > version
                     && (self.evaluator().decision_if_permitted(slot).is_some()
-                        || self.evaluator().is_kept_until_policy_confirmed(slot))
+                        || self.evaluator().is_kept_despite_denial(slot))
             }
         };
         if !is_unfounded {

@@ -80,7 +80,8 @@ impl ShardState {
 
     /// Inserts an exported session, unless the table is full, or the session is denied or expired under the active
     /// policy, has been deleted, or conflicts with another. Returns true if it was inserted.
-    /// Its next packet checks the NAT mapping, which needs the routes.
+    /// Its next packet checks the NAT mapping, which needs the routes. A session that only the time denies is inserted,
+    /// so that the sweep resets its endpoints.
     pub fn restore_session(&mut self, record: &SessionRecord, now: Now) -> bool {
         self.clock = now;
         let (key, is_key_forward) = record.origin.tuple.key_and_forward_flag();
@@ -104,8 +105,8 @@ impl ShardState {
         cold.tcp_last_seen_locally_ms =
             record.directions_seen_by_sender.map(|was_seen| if was_seen { last_seen_ms.max(1) } else { 0 });
         self.settings().apply_policy_to_replica(slot);
-        let decision =
-            self.policy.as_ref().map(|policy| self.evaluator().policy_input(slot).evaluate(policy));
+        let input = self.evaluator().policy_input(slot);
+        let decision = self.policy.as_ref().map(|it| input.decision_for_settings(it, input.evaluate(it)));
         // Only its owner lists, clears and revokes a session, so the owner must be able to have it.
         let is_usable: bool = !self.sessions.is_past_timeout(slot, now)
             && (!self.sessions.is_local_only(slot) || self.is_oldest_live_node());

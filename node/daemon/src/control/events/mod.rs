@@ -18,6 +18,7 @@ use merge::merge_events;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tidegate_api::{EventList, EventQuery, LocalEventQuery, LocalEvents, request};
+use tidegate_policy::times::parse_time_with_offset;
 
 /// Number of events shown if `--since` is not given.
 const DEFAULT_EVENT_COUNT: usize = 50;
@@ -53,7 +54,10 @@ pub(super) fn parse_time_ms(text: &str, now: SystemTime) -> Option<u64> {
         // Also accept a timestamp without seconds.
         None => humantime::parse_rfc3339_weak(text)
             .or_else(|_| humantime::parse_rfc3339_weak(&format!("{text}:00")))
-            .ok()?,
+            .ok()
+            .or_else(|| {
+                Some(UNIX_EPOCH + Duration::from_secs(parse_time_with_offset(text).ok()?.max(0) as u64))
+            })?,
     };
     Some(time.duration_since(UNIX_EPOCH).map_or(0, |since_epoch| since_epoch.as_millis() as u64))
 }

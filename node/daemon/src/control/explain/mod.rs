@@ -1,16 +1,17 @@
-//! Implements `explain`, which shows why a flow is forwarded or dropped on each node, under the current or an
-//! earlier policy.
+//! Implements `explain`, which shows why a flow is forwarded or dropped on each node, now or at
+//! another time.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `trace` | The steps of a packet, in words |
 //! | `prediction` | Asking an engine for its decisions |
-//! | `past_policy` | Tracing under an earlier policy revision |
+//! | `other_time` | Tracing at an earlier or later time |
 //! | `local_delivery` | Traffic to the node itself |
 //! | `uplink` | The uplink through which a flow most likely arrives |
 //! | `balance` | The node that carries a host |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
+//! | `schedules` | Rules that are in force only at some times |
 //! | `recent_failures` | The workers' records of recently failed flows |
 //! | `host` | Explaining a single address instead of a flow |
 //! | `invalid_addresses` | Addresses that are invalid for transit traffic |
@@ -21,9 +22,10 @@ pub(super) mod host;
 mod invalid_addresses;
 mod limits;
 mod local_delivery;
-mod past_policy;
+mod other_time;
 mod prediction;
 mod recent_failures;
+mod schedules;
 mod trace;
 mod uplink;
 
@@ -42,6 +44,7 @@ use tidegate_dataplane::engine::{Engine, FlowOutcome};
 use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
 
 use tidegate_dataplane::drops::DropReason;
+use tidegate_rules::{Policy, ScheduleTime};
 use tokio::time::{Instant, sleep};
 use trace::{FlowTrace, FlowTracer, format_endpoint};
 
@@ -109,11 +112,11 @@ impl FlowToExplain {
 }
 
 /// Explains a flow on all forwarding nodes and lists its newest sessions. With `--at`, traces the flow on
-/// this node only, under the policy that was active at that time.
+/// this node only, under the policy and the schedules of that time.
 pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<ExplainResponse> {
     let flow = FlowToExplain::from_query(&node, &query)?;
     if let Some(at) = &query.policy_active_at {
-        let nodes = vec![past_policy::explain_under_past_policy(&node, &flow, at).await?];
+        let nodes = vec![other_time::explain_at_time(&node, &flow, at).await?];
         return Ok(ExplainResponse { nodes, ..ExplainResponse::default() });
     }
     let others = node.other_forwarding_nodes();
@@ -216,10 +219,14 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> ApiResult<FlowTrace> {
         return Ok(FlowTrace::without_policy());
     };
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
+    let time: ScheduleTime = node.core.schedule_clock.now();
+    let policy: Arc<Policy> =
+        Arc::new(node.core.policy_with_current_address_lists(&active_policy.policy, time));
     let tracer: FlowTracer<'_> = FlowTracer {
         routes: &routes,
         names: &node.core.policy.name_registry(),
-        policy: &node.core.policy_with_current_address_lists(&active_policy.policy),
+        policy: &policy,
+        time,
         address_lists: &node.core.address_lists.active_lists(),
         policy_file: &active_policy.policy_file,
         local_delivery_state: &LocalDeliveryState::new(node, &active_policy.policy_file, &flow.tuple),
@@ -231,7 +238,7 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> ApiResult<FlowTrace> {
         None => {
             trace.add_step("table", "the worker did not respond, so this trace ignores sessions and limits");
             let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
-            prediction::predict_under_policy(&active_policy.policy, lists, &routes, &query)?
+            prediction::predict_under_policy(&policy, lists, &routes, &query)?
         }
     };
     tracer.describe_prediction(flow, &query, &prediction, &mut trace);

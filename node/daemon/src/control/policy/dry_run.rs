@@ -48,7 +48,12 @@ pub(in crate::control) fn compile_candidate(
     let mut names = NameRegistry::clone(&node.core.policy.name_registry());
     let compiled = run_blocking(|| tidegate_rules::compile(&file, 0, &mut names));
     compiled
-        .map(|policy| (Arc::new(node.core.policy_with_current_address_lists(&policy)), names))
+        .map(|policy| {
+            (
+                Arc::new(node.core.policy_with_current_address_lists(&policy, node.core.time_for_queries())),
+                names,
+            )
+        })
         .map_err(|error| ApiError::usage(error.to_string()))
 }
 

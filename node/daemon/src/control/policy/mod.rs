@@ -28,12 +28,13 @@ use tidegate_api::PolicyTextQuery;
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{
     PolicyDetails, PolicyHistory, PolicyReload, PolicyText, ReloadRequest, RevisionInfo, RuleDetails,
+    RuleTimingDetails,
 };
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::origin::{ExportOrigin, without_origin_headers};
 use tidegate_policy::secrets::redact;
-use tidegate_rules::{Action, PolicyFile, Rule, RuleLimit};
+use tidegate_rules::{Action, KeepSessions, PolicyFile, Rule, RuleLimit, RuleTiming, ScheduleTime};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
 use tidegate_sync::format::Format;
 use tidegate_sync_net::blocking::run_blocking;
@@ -70,7 +71,7 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
         loaded_from: active_policy.loaded_from.clone(),
         loaded_at: Some(humantime::format_rfc3339_millis(active_policy.loaded_at).to_string()),
         default_deny_hits: total_hits(active_policy.policy.rules().len()),
-        rules: all_rule_details(&active_policy.policy_file, total_hits),
+        rules: all_rule_details(&node, &active_policy.policy_file, total_hits),
         effective_settings: if query.include_effective_settings {
             effective_settings::effective_settings(&active_policy.policy_file, is_fair_share_available(&node))
         } else {
@@ -98,11 +99,28 @@ fn is_fair_share_available(node: &Node) -> bool {
         .is_none_or(|cluster| cluster.subscribe_state().borrow().format >= Format::FIRST_WITH_FAIR_SHARE)
 }
 
-fn all_rule_details(file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleDetails> {
-    file.rules.iter().enumerate().map(|(i, rule)| rule_details(file, rule, hits(i))).collect()
+fn all_rule_details(node: &Node, file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleDetails> {
+    let time: ScheduleTime = node.core.time_for_queries();
+    file.rules.iter().enumerate().map(|(i, rule)| rule_details(file, rule, time, hits(i))).collect()
 }
 
-fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetails {
+fn timing_details(file: &PolicyFile, timing: &RuleTiming, time: ScheduleTime) -> RuleTimingDetails {
+    let format_time = |unix_s: i64| timing.format_time(&file.schedules, unix_s);
+    RuleTimingDetails {
+        schedule: timing.own_schedules(&file.schedules).map(|it| it.name.to_string()).collect(),
+        expires: timing.expires_unix_s.map(format_time),
+        keep_sessions: match timing.keep_sessions {
+            KeepSessions::All => "all",
+            KeepSessions::Tcp => "tcp",
+            KeepSessions::None => "none",
+        }
+        .to_owned(),
+        in_force: time.map(|now| timing.is_in_force_at(&file.schedules, now)),
+        next_change: time.and_then(|now| timing.next_change(&file.schedules, now)).map(format_time),
+    }
+}
+
+fn rule_details(file: &PolicyFile, rule: &Rule, time: ScheduleTime, hits: Option<u64>) -> RuleDetails {
     let [source, destination] = file.source_and_destination_names(rule);
     RuleDetails {
         from_zone: file.zone_name(rule.from).to_string(),
@@ -127,6 +145,7 @@ fn rule_details(file: &PolicyFile, rule: &Rule, hits: Option<u64>) -> RuleDetail
             }
         },
         matches_only_dnat: rule.matches_only_dnat_flows,
+        timing: rule.timing.as_ref().map(|it| timing_details(file, it, time)),
         enabled: rule.enabled,
         hits,
         cluster_usage: None,
@@ -174,7 +193,7 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
         loaded_from: format!("cluster {}", state.name),
         loaded_at: None,
         default_deny_hits: None,
-        rules: all_rule_details(&file, |_| None),
+        rules: all_rule_details(node, &file, |_| None),
         effective_settings: if effective {
             effective_settings::effective_settings(&file, is_fair_share_available(node))
         } else {

@@ -98,6 +98,8 @@ pub(crate) enum JournalEvent {
         /// Time from when this node began to activate the committed policy until all workers had it.
         duration_ms: Option<u64>,
     },
+    /// Scheduled or expiring rules came into force, or went out of force.
+    RulesSwitched { text: String, is_in_force: bool },
     /// A drill injected a fault into this node.
     FaultInjected {
         fault: NodeFault,

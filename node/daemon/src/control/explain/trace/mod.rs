@@ -15,7 +15,7 @@ use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{PortId, RouteSnapshot};
 use tidegate_gateway::drops::TunnelDropReason;
 use tidegate_netlink::OwnPacketPath;
-use tidegate_rules::{Policy, PolicyDecision, PolicyFile};
+use tidegate_rules::{Policy, PolicyDecision, PolicyFile, ScheduleTime};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// The label of the step that reports that this node is the flow's sender.
@@ -29,6 +29,8 @@ pub(super) struct FlowTracer<'a> {
     pub(super) routes: &'a RouteSnapshot,
     pub(super) names: &'a NameRegistry,
     pub(super) policy: &'a Policy,
+    /// The time by which `policy` judges its timed rules.
+    pub(super) time: ScheduleTime,
     /// The current address lists. No history of them is kept.
     pub(super) address_lists: &'a AddressLists,
     /// The parsed source of `policy`.

@@ -1,12 +1,12 @@
 //! Describes each decision that the engine has reported.
 
 use super::{FlowTrace, FlowTracer, format_endpoint};
-use crate::control::explain::{address_lists, limits};
+use crate::control::explain::{address_lists, limits, schedules};
 use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, PathRule, UplinkRole};
 use tidegate_dataplane::route::{PortId, Route, RouteKey, TUNNEL_PORT};
-use tidegate_rules::{Action, PolicyDecision};
+use tidegate_rules::{Action, Flow, PolicyDecision};
 
 impl FlowTracer<'_> {
     pub(super) fn describe_step(&self, query: &FlowQuery, step: FlowStep, trace: &mut FlowTrace) {
@@ -76,7 +76,14 @@ impl FlowTracer<'_> {
         let (real, revision) = (trace.real, self.policy.revision());
         let retired: &str =
             address_lists::describe_retired_match(self.policy, trace.zones, &real, real != query.tuple);
-        let Some(rule) = self.policy.rules().iter().find(|rule| Some(rule.id) == decision.rule) else {
+        let index: Option<usize> = self.policy.rules().iter().position(|rule| Some(rule.id) == decision.rule);
+        let flow = Flow { zones: trace.zones, tuple: &real, is_dnat: real != query.tuple };
+        for skipped in
+            schedules::describe_skipped_rules(self.policy, self.policy_file, self.time, flow, index)
+        {
+            trace.add_step("schedule", skipped);
+        }
+        let Some(index) = index else {
             let [from, to] = trace.zones.map(|zone| self.names.zone_name(zone));
             return trace.add_failed_step(
                 "rule",
@@ -86,6 +93,8 @@ impl FlowTracer<'_> {
                 ),
             );
         };
+        let rule = &self.policy.rules()[index];
+        let timing = schedules::describe_timing(self.policy_file, &self.policy_file.rules[index], self.time);
         let name = format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name);
         let action = match decision.action {
             Action::Permit => "permit",
@@ -94,8 +103,10 @@ impl FlowTracer<'_> {
         };
         let list_matches =
             address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, &real);
-        let description =
-            format!("{name}, line {} of revision {revision}: {action}{list_matches}{retired}", rule.line);
+        let description = format!(
+            "{name}, line {} of revision {revision}: {action}{list_matches}{timing}{retired}",
+            rule.line
+        );
         (trace.explanation.rule, trace.explanation.rule_line_number) = (Some(name), Some(rule.line));
         match decision.action {
             Action::Permit => trace.add_step("rule", description),

@@ -131,6 +131,7 @@ fn trace(
         routes: &routes,
         names: &names,
         policy: &policy,
+        time: None,
         address_lists: &Default::default(),
         policy_file: &file,
         local_delivery_state: &LocalDeliveryState {

@@ -156,6 +156,7 @@ impl Site {
             routes: &self.routes,
             names: &self.names,
             policy: &self.policy,
+            time: None,
             address_lists: &Default::default(),
             policy_file: &self.file,
             local_delivery_state: &LocalDeliveryState::default(),

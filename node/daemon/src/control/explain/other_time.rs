@@ -1,4 +1,4 @@
-//! Explains a flow under an earlier policy revision. The current zones and routes are used, because no
+//! Explains a flow at an earlier or later time. The current zones and routes are used, because no
 //! history of them is kept.
 
 use super::FlowToExplain;
@@ -11,29 +11,41 @@ use crate::control::http::error::ApiError;
 use crate::core::display::member_name;
 use crate::node::Node;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_config::policy::check_committed_policy;
 use tidegate_dataplane::engine::{FlowOutcome, FlowStep};
 use tidegate_dataplane::names::NameRegistry;
-use tidegate_rules::Action;
+use tidegate_rules::{Action, Policy, PolicyFile, ScheduleTime};
 use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
 use tidegate_sync_net::blocking::run_blocking;
 
-/// Traces the flow under the policy that was active at the time `at`.
-pub(super) async fn explain_under_past_policy(
+/// Traces the flow under the policy that was active at the time `at`, or under the current one if that is in the future.
+pub(super) async fn explain_at_time(
     node: &Node,
     flow: &FlowToExplain,
     at: &str,
 ) -> Result<Explanation, ApiError> {
-    let at_ms = parse_time_ms(at, SystemTime::now()).ok_or_else(|| {
+    let now: SystemTime = SystemTime::now();
+    let at_ms = parse_time_ms(at, now).ok_or_else(|| {
         ApiError::usage(format!(
             "--at {at}: invalid time\n  \
              help: give a time relative to now, such as 10m (10 minutes ago), or a timestamp such as \
              2026-01-31T03:00:00Z"
         ))
     })?;
+    if let Some(active) =
+        node.core.policy.active_policy().filter(|_| UNIX_EPOCH + Duration::from_millis(at_ms) > now)
+    {
+        let description = format!(
+            "the current revision {}, at {}. The zones and routes below are the current ones",
+            active.policy.revision(),
+            rfc3339_from_unix_ms(at_ms)
+        );
+        let names = node.core.policy.name_registry();
+        return trace_at_time(node, flow, at_ms, (&active.policy_file, &active.policy, &names), description);
+    }
     let (state, _) = read_state_with_freshness_flag(&require_cluster(node)?).await;
     let was_active = |it: &&Revision| {
         it.at_unix_ms <= at_ms
@@ -64,15 +76,28 @@ pub(super) async fn explain_under_past_policy(
     // Use a copy of the name table, so that the zones have the IDs that the routes use.
     let mut names = NameRegistry::clone(&node.core.policy.name_registry());
     let policy = run_blocking(|| tidegate_rules::compile(&file, revision.number, &mut names));
-    let policy = Arc::new(policy.map_err(|_| invalid_policy_error())?);
+    let policy = policy.map_err(|_| invalid_policy_error())?;
+    trace_at_time(node, flow, at_ms, (&file, &policy, &names), describe_revision(&state, revision))
+}
+
+fn trace_at_time(
+    node: &Node,
+    flow: &FlowToExplain,
+    at_ms: u64,
+    (file, policy, names): (&PolicyFile, &Policy, &NameRegistry),
+    description: String,
+) -> Result<Explanation, ApiError> {
+    let time: ScheduleTime = Some((at_ms / 1_000) as i64);
+    let policy: Arc<Policy> = Arc::new(node.core.policy_with_current_address_lists(policy, time));
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
     let tracer = FlowTracer {
         routes: &routes,
-        names: &names,
-        policy: &node.core.policy_with_current_address_lists(&policy),
+        names,
+        policy: &policy,
+        time,
         address_lists: &node.core.address_lists.active_lists(),
-        policy_file: &file,
-        local_delivery_state: &LocalDeliveryState::new(node, &file, &flow.tuple),
+        policy_file: file,
+        local_delivery_state: &LocalDeliveryState::new(node, file, &flow.tuple),
     };
     let (mut trace, query) = tracer.trace_to_engine(flow);
     if let Some(query) = query {
@@ -87,7 +112,6 @@ pub(super) async fn explain_under_past_policy(
         tracer.describe_prediction(flow, &query, &prediction, &mut trace);
     }
     let mut explanation: Explanation = trace.explanation;
-    let description = describe_revision(&state, revision);
     explanation.steps.insert(0, ExplainStep { kind: "policy".to_owned(), description, fails: false });
     (explanation.node, explanation.node_id) = (node.name(), node.id());
     Ok(explanation)

@@ -1,0 +1,221 @@
+//! Compares the members' clocks, reports what is wrong with them, and records the edges of scheduled rules. None of
+//! this runs while the policy has no such rules.
+
+use crate::core::NodeCore;
+use crate::core::journal::JournalEvent;
+use crate::core::problems::ProblemRegistry;
+use crate::core::schedule_clock::{EDGE_CHECK_INTERVAL, read_local_clocks};
+use crate::member_client::{RemoteMember, other_members};
+use crate::policy::ActivePolicy;
+use crate::replication::NodeReplicationState;
+use futures::future::join_all;
+use std::sync::Arc;
+use std::time::Duration;
+use tidegate_api::{WallClockQuery, WallClockReport, request};
+use tidegate_health::condition::Condition;
+use tidegate_rules::Policy;
+use tidegate_sync::agreed_time::{AgreedTime, CLOCK_TOLERANCE_MS, ClockReport, LocalClocks};
+use tidegate_sync_net::clock::time_since_system_boot;
+use tokio::time::{Instant, sleep};
+
+const COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
+/// A reading is wrong by at most half of this.
+const READING_TIMEOUT: Duration = Duration::from_millis(800);
+/// Time for which a starting member waits for the others before it trusts its own clock.
+const STARTUP_WAIT_MS: u64 = 10_000;
+const RULES_PER_EVENT_MAX: usize = 10;
+
+/// One member's answer.
+struct Reading {
+    member: String,
+    clocks: ClockReport,
+    next_edges: Vec<Option<i64>>,
+}
+
+/// The result of one comparison of the clocks.
+pub(crate) struct Round {
+    local: LocalClocks,
+    state: AgreedTime,
+    readings: Vec<Reading>,
+    next_edges: Vec<Option<i64>>,
+}
+
+/// Never returns.
+pub(crate) async fn run_schedules(
+    core: Arc<NodeCore>,
+    replication: Arc<NodeReplicationState>,
+    problems: Arc<ProblemRegistry>,
+) {
+    tokio::join!(compare_periodically(&core, &replication, &problems), record_edges(&core));
+}
+
+async fn wait_for_timed_rules(core: &NodeCore) {
+    let mut desired = core.update_delivery.subscribe_policy();
+    if desired.wait_for(|it| it.policy.as_ref().is_some_and(|it| it.has_timed_rules())).await.is_err() {
+        std::future::pending().await
+    }
+}
+
+fn timed_policy(core: &NodeCore) -> Option<Arc<ActivePolicy>> {
+    core.policy.active_policy().filter(|it| it.policy.has_timed_rules())
+}
+
+async fn compare_periodically(
+    core: &NodeCore,
+    replication: &NodeReplicationState,
+    problems: &ProblemRegistry,
+) {
+    loop {
+        wait_for_timed_rules(core).await;
+        while let Some(active) = timed_policy(core) {
+            let began = Instant::now();
+            let round: Round = compare_clocks(core, replication, &active).await;
+            problems.replace(Condition::TimeUnknown, describe_unknown_time(&round).as_slice());
+            let wrong_clocks: Vec<String> = describe_wrong_clocks(&core.name(), &round);
+            let is_disputed = matches!(round.state, AgreedTime::Alone | AgreedTime::Disputed);
+            problems.replace(Condition::ClocksConflict, if is_disputed { &wrong_clocks } else { &[] });
+            problems.replace(Condition::ClockWrong, if is_disputed { &[] } else { &wrong_clocks });
+            problems.replace(Condition::ScheduleDiffers, &describe_differing_edges(&active, &round));
+            let is_waiting = round.state == AgreedTime::Waiting;
+            tokio::time::sleep_until(
+                began + if is_waiting { EDGE_CHECK_INTERVAL } else { COMPARISON_INTERVAL },
+            )
+            .await;
+        }
+        for kind in [
+            Condition::TimeUnknown,
+            Condition::ClocksConflict,
+            Condition::ClockWrong,
+            Condition::ScheduleDiffers,
+        ] {
+            problems.mark_resolved(kind);
+        }
+        sleep(EDGE_CHECK_INTERVAL).await;
+    }
+}
+
+/// Reads the clocks of the reachable members, and sets this node's schedule clock by them.
+pub(crate) async fn compare_clocks(
+    core: &NodeCore,
+    replication: &NodeReplicationState,
+    active: &ActivePolicy,
+) -> Round {
+    let members: Vec<RemoteMember> = other_members(core, replication);
+    let at_unix_s = core.schedule_clock.now().unwrap_or_default();
+    let query = WallClockQuery { revision: active.policy.revision(), at_unix_s };
+    let since_boot_ms = || time_since_system_boot().as_millis() as i64;
+    let read = async |member: &RemoteMember| {
+        let sent_at = since_boot_ms();
+        let report = member.send_request(core, request::WallClock, &query, READING_TIMEOUT).await.ok()?;
+        Some((member.name.clone(), sent_at.midpoint(since_boot_ms()), report))
+    };
+    let answers: Vec<Option<(String, i64, WallClockReport)>> = join_all(members.iter().map(read)).await;
+    let local: LocalClocks = read_local_clocks();
+    let to_reading = |(member, read_at, report): (String, i64, WallClockReport)| {
+        let advance = |unix_ms: u64| (unix_ms as i64).saturating_add(local.since_boot_ms - read_at);
+        let clocks = ClockReport {
+            wall_ms: advance(report.wall_unix_ms),
+            agreed_ms: report.agreed_unix_ms.map(advance),
+            is_trusted_alone: report.is_trusted_alone,
+        };
+        Reading { member, clocks, next_edges: report.next_edges }
+    };
+    let readings: Vec<Reading> = answers.into_iter().flatten().map(to_reading).collect();
+    let others: Vec<ClockReport> = readings.iter().map(|it| it.clocks).collect();
+    let may_wait = others.len() < members.len() && core.clock.now().0 < STARTUP_WAIT_MS;
+    let state = core.schedule_clock.update(|state| match members.is_empty() {
+        true => AgreedTime::Alone,
+        false => state.after_round(local, &others, may_wait),
+    });
+    Round { local, state, readings, next_edges: next_edges(active, at_unix_s) }
+}
+
+/// Answers another member's [`compare_clocks`].
+pub(crate) fn report_wall_clock(core: &NodeCore, query: &WallClockQuery) -> WallClockReport {
+    let active = core.policy.active_policy().filter(|it| it.policy.revision() == query.revision);
+    let next_edges = active.map(|it| next_edges(&it, query.at_unix_s)).unwrap_or_default();
+    let report: ClockReport = core.schedule_clock.state().report(read_local_clocks());
+    WallClockReport {
+        wall_unix_ms: report.wall_ms as u64,
+        agreed_unix_ms: report.agreed_ms.map(|it| it as u64),
+        is_trusted_alone: report.is_trusted_alone,
+        next_edges,
+    }
+}
+
+fn next_edges(active: &ActivePolicy, unix_s: i64) -> Vec<Option<i64>> {
+    active.policy_file.schedules.iter().map(|it| it.next_possible_edge(unix_s)).collect()
+}
+
+fn describe_unknown_time(round: &Round) -> Option<String> {
+    let cause: &str = match round.state {
+        AgreedTime::Waiting => "this node is waiting for the other members' clocks",
+        _ => "this node's clock has not been set",
+    };
+    let message = || format!("{cause}, so rules with `schedule` or `expires` deny but do not permit");
+    round.state.unix_ms(round.local).is_none().then(message)
+}
+
+/// The text has no figure, so that it is logged only once.
+fn describe_wrong_clocks(local_name: &str, round: &Round) -> Vec<String> {
+    let Some(now) = round.state.unix_ms(round.local) else { return Vec::new() };
+    let others = round.readings.iter().map(|it| (it.member.as_str(), it.clocks.wall_ms));
+    let describe = |(member, wall_ms): (&str, i64)| {
+        let direction: &str = if wall_ms > now { "ahead of" } else { "behind" };
+        format!(
+            "the clock of {member} is at least a minute {direction} the time that schedules use on {local_name}"
+        )
+    };
+    let is_wrong = |(_, wall_ms): &(&str, i64)| wall_ms.abs_diff(now) >= CLOCK_TOLERANCE_MS as u64;
+    others.chain([(local_name, round.local.unix_ms)]).filter(is_wrong).map(describe).collect()
+}
+
+fn describe_differing_edges(active: &ActivePolicy, round: &Round) -> Vec<String> {
+    let describe = |reading: &Reading| {
+        let index = round.next_edges.iter().zip(&reading.next_edges).position(|(own, other)| own != other)?;
+        let name: &str = &active.policy_file.schedules[index].name;
+        Some(format!("{} has other time zone rules for schedule {name}", reading.member))
+    };
+    round.readings.iter().filter_map(describe).collect()
+}
+
+async fn record_edges(core: &NodeCore) {
+    loop {
+        wait_for_timed_rules(core).await;
+        let Some(active) = timed_policy(core) else {
+            sleep(EDGE_CHECK_INTERVAL).await;
+            continue;
+        };
+        let mut last_known: Option<Policy> = None;
+        while core.policy.active_policy().is_some_and(|it| Arc::ptr_eq(&it, &active)) {
+            if let Some(now) = core.schedule_clock.now() {
+                let current: Policy = active.policy.at_time(Some(now));
+                let switched = last_known.as_ref().map(|it| current.switched_rules(it)).unwrap_or_default();
+                for is_in_force in [false, true] {
+                    let rules = switched.iter().filter(|(_, it)| *it == is_in_force).map(|(index, _)| *index);
+                    edge_event(&current, rules.collect(), is_in_force)
+                        .into_iter()
+                        .for_each(|it| core.journal.record(it));
+                }
+                last_known = Some(current);
+            }
+            sleep(EDGE_CHECK_INTERVAL).await;
+        }
+    }
+}
+
+fn edge_event(policy: &Policy, rule_indices: Vec<u32>, is_in_force: bool) -> Option<JournalEvent> {
+    let name = |index: &u32| {
+        let rule = &policy.rules()[*index as usize];
+        format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name)
+    };
+    let names: Vec<String> = rule_indices.iter().take(RULES_PER_EVENT_MAX).map(name).collect();
+    let rules: String = match (rule_indices.len(), names.join(", ")) {
+        (0, _) => return None,
+        (1, name) => format!("rule {name} is"),
+        (..=RULES_PER_EVENT_MAX, names) => format!("rules {names} are"),
+        (count, names) => format!("rules {names} and {} more are", count - RULES_PER_EVENT_MAX),
+    };
+    let text = format!("{rules} {} in force", if is_in_force { "now" } else { "no longer" });
+    Some(JournalEvent::RulesSwitched { text, is_in_force })
+}
