@@ -97,8 +97,13 @@ fn abandoned_requests_are_not_executed() {
     let send_request =
         || a.block_on(a.cluster().send_request(b.id(), &change_request, TEST_TIMEOUT)).unwrap().status;
     assert_eq!(send_request(), 200);
+    // With both workers of its runtime held, `a` transmits nothing until the requests have been abandoned.
+    let barrier = Arc::new(std::sync::Barrier::new(3));
+    for barrier in [barrier.clone(), barrier.clone()] {
+        a.block_on(async { drop(tokio::spawn(async move { [barrier.wait(), barrier.wait()] })) });
+    }
+    barrier.wait();
     for _ in 0..20 {
-        // The request is sent, and its future is dropped before any response can arrive.
         assert!(
             a.block_on(async {
                 a.cluster().send_request(b.id(), &change_request, TEST_TIMEOUT).now_or_never()
@@ -106,10 +111,9 @@ fn abandoned_requests_are_not_executed() {
             .is_none()
         );
     }
+    barrier.wait();
     assert_eq!(send_request(), 200);
-    // On a busy machine, a request may be executed before the requester abandons it.
-    let executed = executed.load(Ordering::SeqCst);
-    assert!((2..12).contains(&executed), "{executed} of 22 were carried out");
+    assert_eq!(executed.load(Ordering::SeqCst), 2);
 }
 
 #[test]
