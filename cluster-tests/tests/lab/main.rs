@@ -81,6 +81,7 @@ mod repl_timeouts;
 mod restore;
 mod routers;
 mod routes;
+mod schedules;
 mod services;
 mod session_ttl;
 mod sessions;

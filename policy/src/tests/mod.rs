@@ -17,6 +17,7 @@ mod replication;
 mod restore;
 mod rules;
 mod scale;
+mod schedules;
 mod secrets;
 mod services;
 mod uplinks;

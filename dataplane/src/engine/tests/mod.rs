@@ -26,6 +26,7 @@ mod park;
 mod pressure;
 mod replica;
 mod resets;
+mod schedules;
 mod selective;
 mod session_events;
 mod sessions;

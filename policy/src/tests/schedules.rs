@@ -1,0 +1,219 @@
+//! Tests for `[[schedule]]` and the rules that depend on the time.
+
+use super::*;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+use proptest::prelude::*;
+use tidegate_rules::PolicyFile;
+
+const ZONES: &str = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
+const OFFICE: &str = "weekly = [\"mon-fri 08:00-18:00\"]";
+
+fn rule(name: &str, action: &str, keys: &str) -> String {
+    format!(
+        "[[rule]]\nname = \"{name}\"\nfrom = \"a\"\nto = \"b\"\nsource = \"any\"\ndestination = \"any\"\n\
+         application = \"any\"\naction = \"{action}\"\n{keys}\n"
+    )
+}
+
+/// Returns a policy whose only rule permits everything during the schedule with these keys.
+fn scheduled(zone: &str, keys: &str) -> String {
+    let schedule = format!("[[schedule]]\nname = \"s\"\ntime_zone = \"{zone}\"\n{keys}\n");
+    format!("{ZONES}{schedule}{}", rule("timed", "permit", "schedule = \"s\""))
+}
+
+fn unix_s(time: &str) -> i64 {
+    time.parse::<Timestamp>().unwrap().as_second()
+}
+
+fn matched_rule_at(text: &str, time: Option<&str>) -> String {
+    let mut fixture = Fixture::new(text);
+    fixture.policy = fixture.policy.at_time(time.map(unix_s));
+    fixture.matched_rule_name(&tuple("10.0.0.1", "10.0.1.1", 6, 4000, 80)).replace("a/b/", "")
+}
+
+/// Returns the first times after `from` at which the policy's first rule switches.
+fn changes(text: &str, from: &str, count: usize) -> Vec<String> {
+    let file = check(text, "p").parsed_policy.unwrap();
+    let timing = file.rules[0].timing.as_ref().unwrap();
+    let times = std::iter::successors(Some(unix_s(from)), |it| timing.next_change(&file.schedules, *it));
+    times.skip(1).take(count).map(|it| timing.format_time(&file.schedules, it)).collect()
+}
+
+#[test]
+fn days_may_have_any_case_and_wrap() {
+    for days in ["fri-mon", "FRI-Mon", "Friday - monday", "sat,Fri, sun-mon"] {
+        let text = scheduled("UTC", &format!("weekly = \"{days} 00:00-24:00\""));
+        let expected = ["2027-03-05T00:00:00+00:00", "2027-03-09T00:00:00+00:00"];
+        assert_eq!(changes(&text, "2027-03-03T12:00Z", 2), expected, "{days}");
+    }
+}
+
+#[test]
+fn start_and_end_are_local_times_that_limit_the_windows() {
+    let text = scheduled(
+        "Europe/Berlin",
+        &format!("{OFFICE}\nstart = '2027-03-01 12:00'\nend = '2027-03-02 09:00:30'"),
+    );
+    let expected = ["03-01T12:00:00", "03-01T18:00:00", "03-02T08:00:00", "03-02T09:00:30"];
+    assert_eq!(changes(&text, "2027-01-01T00:00Z", 9), expected.map(|it| format!("2027-{it}+01:00")));
+    // The start is in the skipped hour, and the end in the repeated one.
+    let text = scheduled("Europe/Berlin", "start = '2027-03-28 02:30'\nend = '2027-10-31 02:30'");
+    assert_eq!(
+        changes(&text, "2027-01-01T00:00Z", 9),
+        ["2027-03-28T03:00:00+02:00", "2027-10-31T02:30:00+02:00"]
+    );
+}
+
+/// Fails if a timed rule shadows the rules after it, which would then leave the matcher.
+#[test]
+fn rule_that_is_not_in_force_is_skipped() {
+    let rules =
+        rule("contractor", "deny", "expires = '2027-03-15T18:00:00+01:00'") + &rule("last", "permit", "");
+    let text = scheduled("Europe/Berlin", OFFICE) + &rules;
+    assert_eq!(format_diagnostics(&check(&text, "p")), "");
+    for (time, expected) in [
+        ("2027-03-15T07:59:59+01:00", "contractor"),
+        ("2027-03-15T08:00:00+01:00", "timed"),
+        ("2027-03-15T17:59:59+01:00", "timed"),
+        ("2027-03-15T18:00:00+01:00", "last"),
+    ] {
+        assert_eq!(matched_rule_at(&text, Some(time)), expected, "{time}");
+    }
+    assert_eq!(matched_rule_at(&text, None), "contractor", "while the time is unknown");
+}
+
+#[test]
+fn timed_rules_need_format_12() {
+    for text in
+        [scheduled("UTC", OFFICE), ZONES.to_owned() + &rule("r", "deny", "expires = '2027-03-15T18:00Z'")]
+    {
+        let file = check(&text, "p").parsed_policy.unwrap();
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 12);
+    }
+}
+
+/// Stored policies may use these names, so no update of the zone database may drop them.
+#[test]
+fn old_zone_names_stay_valid() {
+    for zone in ["Europe/Kiev", "Asia/Calcutta", "US/Eastern", "CET", "Etc/GMT+5", "europe/berlin"] {
+        Fixture::new(&scheduled(zone, OFFICE));
+    }
+}
+
+#[test]
+fn expired_rule_is_only_a_warning() {
+    let expiring = ZONES.to_owned() + &rule("timed", "permit", "expires = '2027-03-15T18:00:00+01:00'");
+    for text in [expiring, scheduled("UTC", "end = '2027-03-15 17:00'")] {
+        let at = |time| crate::check_at_time(&text, "p", unix_s(time));
+        assert_eq!(format_diagnostics(&at("2027-03-15T16:59:59Z")), "");
+        let report = at("2027-03-15T17:00:00Z");
+        assert!(report.parsed_policy.is_some());
+        assert!(format_diagnostics(&report).contains("rule `timed` expired at 2027-03-15T17:00:00"));
+    }
+}
+
+#[test]
+fn mistakes_have_a_location_and_a_fix() {
+    let weekly = |entry: &str| scheduled("UTC", &format!("weekly = '{entry}'"));
+    let with_rule = |action, keys| scheduled("UTC", OFFICE) + &rule("r", action, keys);
+    let many = format!("weekly = [{}]", "'mon 08:00-09:00',".repeat(257));
+    for (text, line_start, fix) in [
+        (weekly("mo-fr 08:00-18:00"), "weekly", "write mon, tue"),
+        (weekly("08:00-18:00"), "weekly", "write days and times"),
+        (weekly("mon-fri"), "weekly", "write days and times"),
+        (weekly("mon 8am-6pm"), "weekly", "such as 18:30"),
+        (weekly("mon 08:00-24:01"), "weekly", "from 00:00 to 24:00"),
+        (weekly("mon 24:00-02:00"), "weekly", "00:00 and the next day"),
+        (weekly("mon 00:00-00:00"), "weekly", "00:00-24:00"),
+        (weekly("é 1-é"), "weekly", "such as 18:30"),
+        (scheduled("UTC", &many), "weekly", "combine the days"),
+        (scheduled("UTC", ""), "[[schedule]]", "add weekly"),
+        (scheduled("Berlin", OFFICE), "time_zone", "Europe/Berlin"),
+        (scheduled("+01:00", OFFICE), "time_zone", "list-timezones"),
+        (scheduled("UTC", OFFICE).replace("time_zone = \"UTC\"", ""), "[[schedule]]", "add a zone"),
+        (scheduled("UTC", "end = '2027-02-30 00:00'"), "end", "2027-03-01 00:00"),
+        (scheduled("UTC", "end = '9999-12-31 24:00'"), "end", "2027-03-01 00:00"),
+        (scheduled("UTC", "start = '2027-03-02 00:00'\nend = '2027-03-01 00:00'"), "end", "correct one"),
+        (with_rule("permit", "expires = '2027-03-15 18:00'"), "expires", "offset from UTC"),
+        (with_rule("permit", "expires = 2027-03-15T18:00:00+01:00"), "expires", "write expires = \""),
+        (with_rule("permit", "schedule = 'S'"), "schedule = 'S'", "did you mean \"s\""),
+        (with_rule("permit", "schedule = []"), "schedule = []", ""),
+        (with_rule("permit", "keep_sessions = 'all'"), "keep_sessions", "remove"),
+        (with_rule("deny", "schedule = 's'\nkeep_sessions = 'tcp'"), "keep_sessions", "remove"),
+    ] {
+        let report = check(&text, "p");
+        let [error] = &report.errors[..] else { panic!("{text}\n{}", format_diagnostics(&report)) };
+        assert!(
+            text.lines().nth(error.line as usize - 1).unwrap().starts_with(line_start),
+            "{text}\n{error}"
+        );
+        assert!(error.suggestion.as_ref().is_some_and(|it| it.contains(fix)), "{text}\n{error}");
+    }
+}
+
+/// Zones with the days of 2027 on which their clocks change. Lord Howe moves by half an hour, and Santiago at midnight.
+const CLOCK_CHANGES: [(&str, [&str; 2]); 5] = [
+    ("Europe/Berlin", ["03-28", "10-31"]),
+    ("America/New_York", ["03-14", "11-07"]),
+    ("Australia/Sydney", ["04-04", "10-03"]),
+    ("Australia/Lord_Howe", ["04-04", "10-03"]),
+    ("America/Santiago", ["04-04", "09-05"]),
+];
+const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+
+/// The first and last day, and the start and end in minutes.
+type Window = (usize, usize, i32, i32);
+
+fn windows() -> impl Strategy<Value = Vec<Window>> {
+    // Half of the times are near the hours in which clocks change.
+    let minute = || prop_oneof![0..1440, (-8..16).prop_map(|it: i32| (it * 15).rem_euclid(1440))];
+    let window = (0..7usize, 0..7usize, minute(), minute()).prop_filter("empty", |it| it.2 != it.3);
+    prop::collection::vec(window, 1..4)
+}
+
+/// Decides by the weekday and the time that a wall clock in the zone shows.
+fn is_open_in_model(windows: &[Window], zone: &TimeZone, unix_s: i64) -> bool {
+    let local = zone.to_datetime(Timestamp::from_second(unix_s).unwrap());
+    let today = local.weekday().to_monday_zero_offset() as usize;
+    let minute = i32::from(local.hour()) * 60 + i32::from(local.minute());
+    windows.iter().any(|&(first, last, start, end)| {
+        let has_day = |day: usize| (day + 7 - first) % 7 <= (last + 7 - first) % 7;
+        match start < end {
+            true => has_day(today) && (start..end).contains(&minute),
+            false => has_day(today) && minute >= start || has_day((today + 6) % 7) && minute < end,
+        }
+    })
+}
+
+fn policy_with_windows(zone: &str, windows: &[Window]) -> PolicyFile {
+    let time = |minute: i32| format!("{:02}:{:02}", minute / 60, minute % 60);
+    let entry = |it: &Window| format!("{}-{} {}-{}", DAYS[it.0], DAYS[it.1], time(it.2), time(it.3));
+    let entries: Vec<_> = windows.iter().map(entry).collect();
+    check(&scheduled(zone, &format!("weekly = {entries:?}")), "p").parsed_policy.unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16))]
+
+    #[test]
+    fn windows_match_a_wall_clock_across_daylight_saving(windows in windows()) {
+        for (zone, day) in CLOCK_CHANGES.iter().flat_map(|(zone, days)| days.map(|day| (zone, day))) {
+            let file = policy_with_windows(zone, &windows);
+            let (timing, zone) = (file.rules[0].timing.as_ref().unwrap(), &file.schedules[0].time_zone);
+            let first = unix_s(&format!("2027-{day}T00:00Z")) - 86_400;
+            let last = first + 3 * 86_400;
+            let offset = |time| zone.to_offset(Timestamp::from_second(time).unwrap());
+            prop_assert_ne!(offset(first), offset(last));
+            let (mut was_open, mut announced) = (is_open_in_model(&windows, zone, first), timing.next_change(&file.schedules, first));
+            for time in (first..last).step_by(60) {
+                let is_open = is_open_in_model(&windows, zone, time);
+                prop_assert_eq!([time, time + 59].map(|it| timing.is_in_force_at(&file.schedules, it)), [is_open; 2]);
+                prop_assert_eq!(announced == Some(time), is_open != was_open, "at {}", time);
+                if is_open != was_open {
+                    (was_open, announced) = (is_open, timing.next_change(&file.schedules, time));
+                }
+            }
+        }
+    }
+}
