@@ -38,7 +38,7 @@ pub(super) fn run(
     let texts: Vec<&str> = sources.iter().map(|source| source.text.as_str()).collect();
     let script_json: Option<String> = match files.first() {
         Some(file) if vendor == Vendor::Nftables && nft_script::is_script(texts[0]) => {
-            Some(nft_script::convert_to_json(file, texts[0], options.interfaces_by_zone)?)
+            Some(nft_script::convert_to_json(file, texts[0], options.interfaces_by_zone, options.time_zone)?)
         }
         _ => None,
     };

@@ -112,6 +112,7 @@ fn flag_for_other_format_is_rejected() {
         (&["fortios", "--address", "eth0=192.0.2.1"], "--address applies only to"),
         (&["junos", "other.set"], "a second file applies only to"),
         (&["nftables", "--context", "root"], "--context applies only to"),
+        (&["junos", "--time-zone", "Berlin"], "such as Europe/Berlin"),
         (&["nftables", "--zone", "lan"], "such as lan=eth1,eth2"),
     ] {
         let output = run_import(&path, arguments);
@@ -123,6 +124,19 @@ fn flag_for_other_format_is_rejected() {
         );
     }
     assert_eq!(run_tidegate(&["policy", "import", "--from", "junos"]).status.code(), Some(2));
+}
+
+#[test]
+fn time_zone_flag_converts_schedules() {
+    // Fails if the flag does not reach the importer, or if a zone is assumed without it.
+    let scheduler = "set schedulers scheduler s monday all-day\n\
+                     set security policies from-zone a to-zone b policy web scheduler-name s\n";
+    let (_dir, path) = write_temp_file("fw.set", &format!("{JUNOS_WEB_POLICY}{scheduler}"));
+    for (arguments, code) in [(&["junos"][..], 5), (&["junos", "--time-zone", "europe/berlin"], 0)] {
+        let output = run_import(&path, arguments);
+        assert_eq!(output.status.code(), Some(code), "{}", utf8_lossy(&output.stderr));
+        assert_eq!(utf8_lossy(&output.stdout).contains("time_zone = \"Europe/Berlin\""), code == 0);
+    }
 }
 
 #[test]

@@ -234,6 +234,35 @@ pub(crate) struct DraftTerm {
     pub(crate) icmp_type: Option<u32>,
 }
 
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
+pub(crate) struct DraftSchedule {
+    pub(crate) name: String,
+    pub(crate) time_zone: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) weekly: Option<Vec<String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) start: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) end: Option<String>,
+}
+
+/// The keys that limit a rule in time.
+#[derive(Clone, Debug, Default, Serialize)]
+pub(crate) struct DraftTiming {
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "serialize_one_or_list")]
+    pub(crate) schedule: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) expires: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) keep_sessions: Option<&'static str>,
+}
+
+impl DraftTiming {
+    pub(crate) fn is_timed(&self) -> bool {
+        !self.schedule.is_empty() || self.expires.is_some()
+    }
+}
+
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftRule {
     pub(crate) name: String,
@@ -245,6 +274,8 @@ pub(crate) struct DraftRule {
     pub(crate) destination: Vec<String>,
     pub(crate) application: Vec<String>,
     pub(crate) action: &'static str,
+    #[serde(flatten)]
+    pub(crate) timing: DraftTiming,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) session_ttl: Option<DraftTimeout>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -382,6 +413,8 @@ pub(crate) struct DraftPolicy {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) application: Vec<DraftApplication>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) schedule: Vec<DraftSchedule>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) rule: Vec<DraftRule>,
 }
 
@@ -404,6 +437,7 @@ impl DraftPolicy {
             (self.address_set.len(), "address set"),
             (self.address_list.len(), "address list"),
             (self.application.len(), "application"),
+            (self.schedule.len(), "schedule"),
             (self.limit.len(), "limit"),
             (self.static_nat.len() + self.destination_nat.len() + self.source_nat.len(), "NAT rule"),
             (default_timeouts, "default timeout"),

@@ -13,6 +13,7 @@
 //! | `netfilter/` | Imports nftables and iptables filter and NAT chains |
 //! | `draft` | Models the policy file that is being written |
 //! | `prefixes` | Converts address ranges and wildcards to prefixes |
+//! | `schedules` | Writes schedules |
 //! | `address_lists` | Explains how to fill the address lists of the policy |
 //! | `report` | Collects the import report |
 //!
@@ -26,6 +27,7 @@ mod junos;
 mod netfilter;
 pub(crate) mod prefixes;
 mod report;
+mod schedules;
 #[cfg(test)]
 mod tests;
 mod tokenizer;
@@ -59,6 +61,8 @@ pub struct ImportOptions<'a> {
     pub permit_without_inspection: bool,
     /// If true, ipsets, host names and denied Internet services become address lists for the operator to fill.
     pub use_address_lists: bool,
+    /// The IANA name of the time zone for local times, unless the configuration states its own.
+    pub time_zone: Option<&'a str>,
     /// Junos: the paths of unknown statements that deny nothing, according to the operator.
     pub harmless_statements: &'a [String],
     /// Junos: the name of the imported file, for [`ImportResult::reimport_command`].

@@ -284,6 +284,12 @@ Examples:
         /// such an object is made to match more traffic.
         #[arg(long)]
         address_lists: bool,
+        /// Time zone of the old firewall, such as Europe/Berlin, for rules that depend on the local time.
+        ///
+        /// A zone that the configuration names takes precedence. If the zone is unknown, the import skips such
+        /// rules if they permit traffic, and makes them permanent if they deny it.
+        #[arg(long, value_name = "IANA_NAME", value_parser = parse_time_zone)]
+        time_zone: Option<String>,
         /// For Junos, ignore an unknown statement that denies no traffic.
         ///
         /// Copy the statement from the summary, and repeat the option for each statement. If the statement does
@@ -340,6 +346,16 @@ pub enum ImportVendor {
 fn parse_zone(text: &str) -> Result<(String, Vec<String>), String> {
     parse_named_list(text)
         .ok_or_else(|| "expected a zone and its interfaces, such as lan=eth1,eth2".to_owned())
+}
+
+/// Returns the name of a time zone as the database spells it.
+fn parse_time_zone(text: &str) -> Result<String, String> {
+    tidegate_rules::find_time_zone(text).and_then(|zone| zone.iana_name().map(str::to_owned)).ok_or_else(
+        || {
+            "expected a time zone that `timedatectl list-timezones` lists, such as Europe/Berlin or UTC"
+                .to_owned()
+        },
+    )
 }
 
 /// Parses an interface and its addresses, such as `eth0=192.0.2.1,2001:db8::1`. Ignores prefix lengths.

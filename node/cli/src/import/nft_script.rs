@@ -18,9 +18,10 @@ const STAND_INS_MAX: usize = 256;
 const ERROR_LINES_MAX: usize = 40;
 const ERROR_LINE_CHARS_MAX: usize = 300;
 
-/// Shell commands that take the include directory and the script as arguments. A script can print, too.
-const LOAD_AND_LIST: &str =
-    r#"nft --includepath "$1" --file "$2" >/dev/null && nft --json list ruleset && nft list chains"#;
+/// Shell commands that take the include directory, the script and an optional time zone as arguments. A script can
+/// print, too.
+const LOAD_AND_LIST: &str = r#"[ -z "$3" ] || export TZ="$3"
+    nft --includepath "$1" --file "$2" >/dev/null && nft --json list ruleset && nft list chains"#;
 const LIST_HOOKS: &str = r#"nft --check --debug=netlink --includepath "$1" --file "$2" | grep ' hook '"#;
 
 const EXPORT_HELP: &str = "run `nft -j list ruleset > ruleset.json` on the router, and import that file";
@@ -50,6 +51,7 @@ pub(super) fn convert_to_json(
     file: &Path,
     script: &str,
     interfaces_by_zone: &[(String, Vec<String>)],
+    time_zone: Option<&str>,
 ) -> Result<String, CommandFailure> {
     let name: String = file.display().to_string();
     let setup_failure = |reason: String| {
@@ -74,7 +76,8 @@ pub(super) fn convert_to_json(
         .take(STAND_INS_MAX)
         .cloned()
         .collect();
-    let arguments: [&OsStr; 2] = [include_directory.as_os_str(), copy.as_os_str()];
+    let arguments: [&OsStr; 3] =
+        [include_directory.as_os_str(), copy.as_os_str(), time_zone.unwrap_or_default().as_ref()];
     let mut output: ShellOutput =
         load(directory.path(), &arguments, stand_ins.clone()).map_err(setup_failure)?;
     if !output.is_success && has_flowtable_error(&output.stderr) {

@@ -229,14 +229,18 @@ fn criteria_for_permitted_vip_flows(
         }
         let may_miss_server_zone =
             server_zone.is_none() && !twin_destination_zones.iter().all(|zone| targets_zone(zone));
-        if may_miss_server_zone && !is_nat_exemption {
+        // NAT rules cannot depend on the time either.
+        let is_timed: bool = policy.timing.is_timed();
+        if (may_miss_server_zone || is_timed) && !is_nat_exemption {
             out.report_rule_difference(&cause, TrafficEffect::PermitsLess, &policy.name);
             continue;
         }
         // The firewall rule for this deny policy also denies flows of the other VIPs that map to the same
         // server and port.
         if is_nat_exemption
-            && (policy.vip_indices.contains(&at) || server_zone.is_none() && !targets_zone(ANY_ZONE))
+            && (is_timed
+                || policy.vip_indices.contains(&at)
+                || server_zone.is_none() && !targets_zone(ANY_ZONE))
         {
             out.report_rule_difference(&cause, TrafficEffect::DeniesMore, &policy.name);
         }

@@ -63,7 +63,8 @@ pub(super) static POLICY_SCHEMA: KeySchema = KeySchema::new(
      internet-service6-negate internet-service6-src-negate internet-service-name internet-service-id \
      internet-service-src-name internet-service-src-id \
      tos tos-mask=0x00 tos-negate=disable dscp-match=disable dscp-negate dscp-value sgt-check=disable \
-     policy-expiry=disable policy-expiry-date policy-expiry-date-utc nat46=disable nat64=disable \
+     policy-expiry=disable policy-expiry=enable policy-expiry-date policy-expiry-date-utc \
+     nat46=disable nat64=disable \
      rsso=disable ntlm=disable disclaimer=disable email-collect=disable identity-based=disable \
      learning-mode=disable http-policy-redirect=disable ssh-policy-redirect=disable app-monitor=disable \
      diffservcode-forward diffservcode-rev \
@@ -140,6 +141,9 @@ pub(super) static POOL_SCHEMA: KeySchema = KeySchema::new(
     "type source-startip source-endip startport endport port-per-user",
 );
 pub(super) static SCHEDULE_SCHEMA: KeySchema = KeySchema::new("start end day", "");
+pub(super) static ONETIME_SCHEDULE_SCHEMA: KeySchema =
+    KeySchema::new("start end start-utc end-utc expiration-days", "");
+pub(super) static SCHEDULE_GROUP_SCHEMA: KeySchema = KeySchema::new("member", "");
 pub(super) static ZONE_SCHEMA: KeySchema = KeySchema::new("interface intrazone", "");
 
 impl UnsupportedSettings {
@@ -162,6 +166,10 @@ impl KeySchema {
     const fn with_security_profiles(mut self) -> Self {
         self.has_security_profiles = true;
         self
+    }
+
+    pub(super) fn handles_all(&self, entry: &ConfigEntry) -> bool {
+        self.find_unsupported(entry, "").into_all().next().is_none()
     }
 
     /// Returns the settings of `entry` that are not imported. `entry_description` describes the entry in messages, for

@@ -13,6 +13,7 @@
 //! | `factory_services` | Defines the services that a file may use without defining them |
 //! | `host_lists` | Groups FQDN addresses, threat feeds and Internet services into address lists |
 //! | `policy`, `read_policies`, `policy_addresses`, `policy_problems` | Resolve each policy |
+//! | `schedules` | Converts schedules and expiry dates |
 //! | `filters` | Closes zones for other configuration that may drop traffic |
 //! | `dos_policies`, `limits`, `reverse_path` | Convert DoS policies, per-IP shapers and source checks |
 //! | `destination_nat`, `rules`, `source_nat` | Write destination NAT, firewall rules and source NAT |
@@ -39,6 +40,7 @@ mod pools;
 mod read_policies;
 mod reverse_path;
 mod rules;
+mod schedules;
 mod services;
 mod session_ttl;
 mod source_nat;
@@ -140,8 +142,11 @@ pub(crate) fn import(
         not_imported::report_service_timeouts(vdom, report);
     }
     draft.session_ttl = session_ttl;
-    let timer_lines: Vec<u32> = timers::write_global_timers(vdom, &mut draft, report);
-    report_line_import_statuses(&tables, has_rules.then_some(vdom), timer_lines, report);
+    let mut global_lines: Vec<u32> = timers::write_global_timers(vdom, &mut draft, report);
+    if draft.rule.iter().any(|rule| rule.timing.is_timed()) {
+        global_lines.extend(schedules::stated_time_zone(vdom).map(|(_, line)| line));
+    }
+    report_line_import_statuses(&tables, has_rules.then_some(vdom), global_lines, report);
     Ok(draft)
 }
 
@@ -173,6 +178,7 @@ fn convert_vdom(
     source_nat::write_snat_rules(&permits, &vips, &vip_outcomes, &zones, &mut out);
     zones.write_redundancy_group(&mut out);
     not_imported::report_unsupported_tables_and_settings(vdom, &mut out);
+    out.schedules.finish(&mut out.draft, out.report);
     Ok(out.draft)
 }
 
@@ -207,13 +213,13 @@ fn select_vdom(
 fn report_line_import_statuses(
     tables: &ConfigTables,
     imported_vdom: Option<Vdom<'_>>,
-    timer_lines: Vec<u32>,
+    global_lines: Vec<u32>,
     report: &mut ImportReport,
 ) {
     let mut reported_lines = BTreeSet::new();
     report.not_imported_lines_with_reasons.retain(|(line, _)| reported_lines.insert(*line));
     let imported_lines: BTreeSet<u32> =
-        imported_vdom.iter().flat_map(|vdom| vdom.imported_lines()).chain(timer_lines).collect();
+        imported_vdom.iter().flat_map(|vdom| vdom.imported_lines()).chain(global_lines).collect();
     let reason = if imported_vdom.is_some() { UNUSED_LINE_REASON } else { ONLY_TIMEOUTS_IMPORTED_REASON };
     for line in tables.command_line_numbers.iter().filter(|line| !reported_lines.contains(line)) {
         match imported_lines.contains(line) {

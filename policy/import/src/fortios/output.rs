@@ -6,6 +6,7 @@ use super::super::draft::{
     NameAllocator,
 };
 use super::super::report::{ImportReport, TrafficEffect};
+use super::super::schedules::ScheduleWriter;
 use super::UnsupportedConstruct;
 use super::addresses::PrefixSet;
 use super::host_lists::{HostList, RuleAddresses};
@@ -28,6 +29,7 @@ type ServiceNameTermsAndTimeout = (String, Vec<ServiceTerm>, Option<u32>);
 pub(super) struct ImportOutput<'r> {
     pub(super) draft: DraftPolicy,
     pub(super) report: &'r mut ImportReport,
+    pub(super) schedules: ScheduleWriter,
     /// Zones whose interface addresses are used for NAT and must therefore become virtual addresses.
     pub(super) interface_nat_zones: BTreeSet<String>,
     /// The public addresses of VIPs and IP pools for which the FortiOS device answers ARP. Those in a
@@ -44,6 +46,7 @@ impl<'r> ImportOutput<'r> {
         ImportOutput {
             draft: DraftPolicy::default(),
             report,
+            schedules: ScheduleWriter::default(),
             interface_nat_zones: BTreeSet::new(),
             proxy_arp_addresses: BTreeSet::new(),
             address_set_name_allocator: NameAllocator::default(),

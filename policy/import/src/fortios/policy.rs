@@ -1,6 +1,6 @@
 //! A FortiOS policy with its names resolved and its Tidegate action determined.
 
-use super::super::draft::DraftTimeout;
+use super::super::draft::{DraftTimeout, DraftTiming};
 use super::addresses::{self, AddressFamily, PrefixSet};
 use super::host_lists::{HostListMatch, RuleAddresses};
 use super::pools::IpPool;
@@ -52,6 +52,7 @@ pub(super) struct ResolvedPolicy<'t> {
     /// True for an access list entry, which matches flows before NAT.
     pub(super) is_acl: bool,
     pub(super) services: Vec<Rc<ImportedService>>,
+    pub(super) timing: DraftTiming,
     pub(super) session_ttl: Option<DraftTimeout>,
     pub(super) source_nat: SourceNatMode<'t>,
 }

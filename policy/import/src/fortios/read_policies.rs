@@ -1,6 +1,6 @@
 //! Resolves policies and access lists, and reports how the imported rules differ from them.
 
-use super::super::draft::NameAllocator;
+use super::super::draft::{DraftTiming, NameAllocator};
 use super::super::{ImportError, ImportOptions};
 use super::addresses::AddressFamily;
 use super::output::ImportOutput;
@@ -8,6 +8,7 @@ use super::policy::{MatchVipSetting, ResolvedPolicy, SourceNatMode};
 use super::policy_addresses::{PolicyAddressResolver, PolicyAddresses};
 use super::policy_problems::PolicyImportProblems;
 use super::pools::IpPool;
+use super::schedules::{read_timing, stated_time_zone};
 use super::services::{ServiceList, ServiceResolver};
 use super::session_ttl::parse_timeout;
 use super::tables::{ConfigEntry, Vdom};
@@ -15,8 +16,10 @@ use super::terms::ImportedService;
 use super::vips::VipTable;
 use super::zones::{ANY_ZONE, ZoneTable};
 use super::{MatchBound, UnsupportedConstruct, keys};
+use jiff::tz::TimeZone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use tidegate_rules::find_time_zone;
 
 /// The first FortiOS release in which deny policies match VIPs by default. Some of Fortinet's documents name
 /// this release, and others the next.
@@ -39,6 +42,7 @@ pub(super) struct PolicyReader<'t, 'o> {
     address_resolver: PolicyAddressResolver<'t, 'o>,
     fortios_release: Option<[u32; 3]>,
     permit_without_inspection: bool,
+    time_zone: Option<TimeZone>,
     name_allocator: NameAllocator,
     /// The number of policies that use inspection.
     policies_with_inspection_count: usize,
@@ -63,6 +67,9 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             address_resolver: PolicyAddressResolver::new(vdom, vips, options.use_address_lists),
             fortios_release,
             permit_without_inspection: options.permit_without_inspection,
+            time_zone: stated_time_zone(vdom)
+                .map(|(zone, _)| zone)
+                .or_else(|| find_time_zone(options.time_zone?)),
             name_allocator: NameAllocator::default(),
             policies_with_inspection_count: 0,
             policy_counts_by_inspection_type: BTreeMap::new(),
@@ -195,6 +202,7 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             },
             is_acl,
             services: self.resolve_services(config_entry, bound, &mut problems),
+            timing: DraftTiming::default(),
             session_ttl: None,
             source_nat: SourceNatMode::Keep,
         };
@@ -202,7 +210,13 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
         {
             policy.match_vip = MatchVipSetting::Yes;
         }
-        problems.unsupported_conditions.extend(self.unsupported_schedule_condition(config_entry));
+        if !is_acl {
+            match read_timing(self.vdom, config_entry, is_permit, self.time_zone.as_ref(), &mut out.schedules)
+            {
+                Ok(timing) => policy.timing = timing,
+                Err(cause) => problems.unsupported_conditions.push(cause),
+            }
+        }
         if is_permit {
             self.read_permit_settings(&mut policy, family, &mut problems);
         }
@@ -289,29 +303,6 @@ impl<'t, 'o> PolicyReader<'t, 'o> {
             .unsupported_list_members
             .extend(list.unsupported_constructs.iter().filter(|_| !uses_internet_service).cloned());
         list.services(bound).to_vec()
-    }
-
-    /// Returns an unsupported condition unless the policy's schedule is always active.
-    fn unsupported_schedule_condition(&self, entry: &ConfigEntry) -> Option<UnsupportedConstruct> {
-        let name = entry.value("schedule").unwrap_or("always");
-        let is_always =
-            self.vdom.entry("firewall schedule recurring", name).map_or(name == "always", |schedule| {
-                let [start, end] = ["start", "end"].map(|key| schedule.value(key).unwrap_or("00:00"));
-                let days: BTreeSet<&String> = schedule.values("day").iter().collect();
-                start == end
-                    && (days.len() == 7 || days.is_empty() && name == "always")
-                    && keys::SCHEDULE_SCHEMA
-                        .find_unsupported(schedule, "a schedule")
-                        .into_all()
-                        .next()
-                        .is_none()
-            });
-        (!is_always).then(|| {
-            UnsupportedConstruct::new(
-                entry.line_of("schedule"),
-                format!("schedule {name} cannot be imported: Tidegate has no time-based rules"),
-            )
-        })
     }
 
     fn read_match_vip_setting(&self, entry: &ConfigEntry) -> MatchVipSetting {

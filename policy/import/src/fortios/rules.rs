@@ -35,7 +35,7 @@ pub(super) struct PermittedFlows<'p, 't> {
     pub(super) source_prefix_sets: Vec<Rc<PrefixSet>>,
     pub(super) destination_prefix_sets: Vec<Rc<PrefixSet>>,
     /// True if the rule permits all services between its addresses. Always false for a rule for traffic to a
-    /// VIP, and for a rule with an address list.
+    /// VIP, and for a rule with an address list, a schedule or an expiry.
     pub(super) permits_all_services: bool,
 }
 
@@ -385,6 +385,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
                 let application = vec!["udp-any".to_owned()];
                 self.push_rule(DraftRule {
                     destination: destination.clone(),
+                    timing: policy.timing.clone(),
                     application,
                     matches_only_translated: true,
                     ..rule
@@ -431,6 +432,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
             source: self.import_output.write_rule_addresses(source),
             destination: self.import_output.write_rule_addresses(destination),
             action: policy.action,
+            timing: policy.timing.clone(),
             session_ttl: policy.session_ttl,
             tcp_rst: policy.is_permit() && policy.config_entry.is_enabled("timeout-send-rst"),
             matches_only_translated: criteria.matches_dnat_flows,
@@ -442,6 +444,7 @@ impl<'p, 't> RuleWriter<'_, '_, 'p, 't> {
         };
         let applications: Vec<String> = self.import_output.write_applications_for_services(criteria.services);
         let permits_all_services: bool = !criteria.matches_dnat_flows
+            && !policy.timing.is_timed()
             && addresses.iter().all(|side| matches!(side, RuleAddresses::Prefixes(_)))
             && criteria.services.iter().any(|service| service.terms.contains(&ServiceTerm::ALL));
         for (from, to) in

@@ -176,10 +176,12 @@ fn rules_for_zone_pair<'t>(
             _ => (rule, rule),
         };
         if !conflicts.is_empty() {
+            let is_timed: bool = permits[at].policy.is_some_and(|policy| policy.timing.is_timed());
+            let criterion: &str = if is_timed { "time, on the service" } else { "service" };
             let message = format!(
                 "some traffic of policy {0} may now use the source NAT setting of policy {1}. This happens \
                  where their addresses overlap, because Tidegate's source NAT rules cannot match on the \
-                 service or on an address list",
+                 {criterion} or on an address list",
                 loser.name, winner.name
             );
             out.report.add_finding(loser.line, &message, TrafficEffect::NotImported, Some(&loser.name));

@@ -42,6 +42,8 @@ const IMPORTED_TABLES: [&str; 23] = [
     "system sdwan/members",
     "system virtual-wan-link/members",
 ];
+/// Further tables that the importer reads in the same way. Their lines count as imported only if they have entries.
+const OPTIONAL_TABLES: [&str; 2] = ["firewall schedule onetime", "firewall schedule group"];
 /// Tables that are also read, but in which an invalid line is skipped, because users often redact the secrets
 /// in them and break the syntax.
 const TABLES_TOLERATING_INVALID_LINES: [&str; 3] =
@@ -260,7 +262,8 @@ impl ConfigTables {
             return;
         }
         let path = path.join("/");
-        let is_imported = IMPORTED_TABLES.contains(&path.as_str());
+        let is_imported =
+            IMPORTED_TABLES.contains(&path.as_str()) || OPTIONAL_TABLES.contains(&path.as_str());
         let table = self.by_vdom.entry(command.vdom.to_owned()).or_default().entry(path).or_default();
         if table.command_line_numbers.is_empty() {
             table.top_level_settings.line = command.line;
@@ -345,8 +348,10 @@ impl<'t> Vdom<'t> {
     }
 
     pub(super) fn imported_lines(self) -> impl Iterator<Item = u32> {
-        let imported = self.visible_tables().filter(|(path, _)| {
-            IMPORTED_TABLES.contains(path) || TABLES_TOLERATING_INVALID_LINES.contains(path)
+        let imported = self.visible_tables().filter(|(path, table)| {
+            IMPORTED_TABLES.contains(path)
+                || TABLES_TOLERATING_INVALID_LINES.contains(path)
+                || OPTIONAL_TABLES.contains(path) && table.entries().next().is_some()
         });
         imported.flat_map(|(_, table)| table.command_line_numbers.iter().copied())
     }

@@ -149,13 +149,7 @@ pub(super) fn unsupported_conditions(
     }
     for statement in tree.active_children(id) {
         match tree.word(statement) {
-            "match" | "then" | "description" => {}
-            "scheduler-name" => {
-                unsupported.push(UnsupportedConstruct::new(
-                    tree.line(statement),
-                    "schedulers (`scheduler-name`) are not supported".to_owned(),
-                ));
-            }
+            "match" | "then" | "description" | "scheduler-name" => {}
             word if word.starts_with("apply-groups") => {}
             word => unsupported.push(UnsupportedConstruct::new(
                 tree.line(statement),

@@ -13,9 +13,10 @@ pub(super) const EDIT_COMMANDS: [&str; 5] = ["set", "delete", "deactivate", "act
 /// except for `rename` and `copy` outside the hierarchies in `IMPORTED_HIERARCHIES`.
 const UNSUPPORTED_COMMANDS: [&str; 7] = ["load", "rollback", "rename", "copy", "replace", "wildcard", "up"];
 /// The top-level hierarchies that the importer reads.
-pub(super) const IMPORTED_HIERARCHIES: [&str; 11] = [
+pub(super) const IMPORTED_HIERARCHIES: [&str; 12] = [
     "security",
     "applications",
+    "schedulers",
     "interfaces",
     "firewall",
     "forwarding-options",

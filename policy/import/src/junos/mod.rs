@@ -17,6 +17,7 @@
 //! | `host`, `host_policies`, `system_services`, `dhcp` | Determine which of the firewall's own services each zone may reach |
 //! | `addresses`, `host_names` | Resolve address books |
 //! | `applications`, `terms`, `predefined` | Resolve applications |
+//! | `schedulers` | Converts schedulers |
 //! | `policies`, `actions` | Write the firewall rules |
 //! | `nat/` | Converts NAT |
 
@@ -39,6 +40,7 @@ mod nat;
 mod policies;
 pub(crate) mod predefined;
 mod restrictions;
+mod schedulers;
 mod screens;
 mod settings;
 mod statements;
@@ -172,7 +174,15 @@ pub(crate) fn import(
     let applications = ApplicationResolver::new(&tree, root, ftp_alg_disabled, &mut draft);
     let address_books = AddressBooks::new(&tree, root, ipv4_only, options.use_address_lists);
     let units = interfaces::LogicalInterfaces::new(&tree, root);
-    let mut writer = policies::write_policies(&tree, root, address_books, applications, &mut draft, report)?;
+    let mut writer = policies::write_policies(
+        &tree,
+        root,
+        address_books,
+        applications,
+        options.time_zone,
+        &mut draft,
+        report,
+    )?;
     nat::write_nat(&mut writer, root, &units)?;
     timeouts::write_tcp_rst(&mut writer, root);
     screens::write_screens(&mut writer, root);
@@ -193,8 +203,13 @@ pub(crate) fn import(
     report_unknown_statements(&unknown_statements, options, writer.report)?;
     restrictions.extend(audited);
     restrictions::write_deny_rules(&mut writer, &restrictions, &discard_filters)?;
-    let policies::RuleWriter { zone_names_by_junos_name, pending_import_statuses: rule_statuses, .. } =
-        writer;
+    let policies::RuleWriter {
+        zone_names_by_junos_name,
+        pending_import_statuses: rule_statuses,
+        schedules,
+        ..
+    } = writer;
+    schedules.finish(&mut draft, report);
     check_object_counts(&draft)?;
     statuses.extend(rule_statuses);
     restrictions.extend(host_policies::find_restrictions(&tree, root));
@@ -241,6 +256,7 @@ fn report_unknown_statements(
     if unknown.iter().any(|path| !options.harmless_statements.contains(path)) {
         let mut words = vec!["tidegate", "policy", "import", "--from", "junos", options.file_name];
         words.extend(options.logical_system_or_vdom.into_iter().flat_map(|name| ["--context", name]));
+        words.extend(options.time_zone.into_iter().flat_map(|name| ["--time-zone", name]));
         words.extend(options.use_address_lists.then_some("--address-lists"));
         words.extend(unknown.iter().flat_map(|path| ["--harmless", path]));
         report.reimport_command = Some(Vec::from_iter(words.into_iter().map(shell_word)).join(" "));

@@ -2,12 +2,14 @@
 //! then the default policy.
 
 use super::super::ImportError;
-use super::super::draft::{DraftPolicy, DraftRule, DraftZone, NameAllocator};
+use super::super::draft::{DraftPolicy, DraftRule, DraftTiming, DraftZone, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
+use super::super::schedules::ScheduleWriter;
 use super::actions::{
     JunosPolicy, NAT_DROP_OPTIONS, RuleActionAndMatchBound, decide_action, nat_drop_option,
     unsupported_conditions,
 };
+use super::schedulers::write_scheduler;
 use super::tree::{ConfigTree, StatementId};
 use super::{AddressBooks, ApplicationResolver, MatchBound, RuleFieldValue, UnsupportedConstruct};
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,6 +46,9 @@ pub(super) struct RuleWriter<'a, 't, 'd> {
     root: StatementId,
     pub(super) address_books: AddressBooks<'a, 't>,
     pub(super) applications: ApplicationResolver<'a, 't>,
+    /// The time zone to use if the configuration states none.
+    default_time_zone: Option<&'a str>,
+    pub(super) schedules: ScheduleWriter,
     pub(super) draft_policy: &'d mut DraftPolicy,
     pub(super) report: &'d mut ImportReport,
     /// Maps Junos zone names to Tidegate zone names.
@@ -64,6 +69,7 @@ pub(super) fn write_policies<'a, 't, 'd>(
     root: StatementId,
     address_books: AddressBooks<'a, 't>,
     applications: ApplicationResolver<'a, 't>,
+    default_time_zone: Option<&'a str>,
     draft_policy: &'d mut DraftPolicy,
     report: &'d mut ImportReport,
 ) -> Result<RuleWriter<'a, 't, 'd>, ImportError> {
@@ -72,6 +78,8 @@ pub(super) fn write_policies<'a, 't, 'd>(
         root,
         address_books,
         applications,
+        default_time_zone,
+        schedules: ScheduleWriter::default(),
         draft_policy,
         report,
         zone_names_by_junos_name: BTreeMap::new(),
@@ -264,6 +272,12 @@ impl RuleWriter<'_, '_, '_> {
             self.draft_policy,
             &mut unsupported,
         );
+        let timing: DraftTiming = self.convert_scheduler(id).unwrap_or_else(|cause| {
+            let is_permit: bool = match_bound == MatchBound::Certain;
+            let effect = if is_permit { TrafficEffect::PermitSkipped } else { TrafficEffect::DeniesMore };
+            unsupported_constructs.push((cause, effect));
+            DraftTiming::default()
+        });
         let is_empty = [&source, &destination, &application].contains(&&RuleFieldValue::Nothing);
         let is_skipped = is_empty
             || unsupported_constructs.iter().any(|(_, effect)| *effect == TrafficEffect::PermitSkipped);
@@ -290,6 +304,7 @@ impl RuleWriter<'_, '_, '_> {
         }
         let description = tree.value_at(id, &["description"]);
         Ok(Some(DraftRule {
+            timing,
             log: tree.find_active_path(id, &["then", "log"]).is_some(),
             enabled: is_inactive.then_some(false),
             description: description.map(|text| tree.word(text).to_owned()),
@@ -297,6 +312,18 @@ impl RuleWriter<'_, '_, '_> {
                 && unsupported_constructs.iter().any(|(cause, _)| !cause.is_note_only),
             ..build_rule(action, source, destination, application)
         }))
+    }
+
+    fn convert_scheduler(&mut self, policy: StatementId) -> Result<DraftTiming, UnsupportedConstruct> {
+        let tree = self.tree;
+        let Some(statement) = tree.find_active_path(policy, &["scheduler-name"]) else {
+            return Ok(DraftTiming::default());
+        };
+        let name: &str = tree.value_at(statement, &[]).map_or("", |name| tree.word(name));
+        let (writer, statuses) = (&mut self.schedules, &mut self.pending_import_statuses);
+        write_scheduler(tree, self.root, name, self.default_time_zone, writer, statuses)
+            .map(|schedule| DraftTiming { schedule, ..DraftTiming::default() })
+            .map_err(|reason| UnsupportedConstruct::new(tree.line(statement), reason))
     }
 
     /// Reports the enabled ALGs of the predefined applications among `application_names`.

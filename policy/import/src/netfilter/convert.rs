@@ -1,8 +1,10 @@
 //! Converts a ruleset to a policy by evaluating the packets of each flow at the netfilter hooks that they
 //! traverse.
 
+use super::super::ImportOptions;
 use super::super::draft::{DraftPolicy, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
+use super::super::schedules::ScheduleWriter;
 use super::decisions::{FlowDecision, are_equivalent, flows_reaching_decision, intersect_accepted_flows};
 use super::encoding::IpFamily;
 use super::evaluator::ChainEvaluator;
@@ -19,9 +21,12 @@ use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::rules::RuleWriter;
 use super::ruleset::{Chain, Hook, Ruleset, Table, Target};
+use super::timing::{TimingWriter, flows_cut_off};
 use super::zones::ZoneMap;
+use jiff::tz::TimeZone;
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use tidegate_rules::find_time_zone;
 
 /// Maximum number of drop decisions for a flow's later packets or replies that are compared with the permits
 /// for its first packet. The comparison serves only to report which drops block a permitted flow.
@@ -36,10 +41,11 @@ pub(super) fn convert_ruleset(
     ruleset: &Ruleset,
     zones: &ZoneMap,
     known_families: &[IpFamily],
-    use_address_lists: bool,
+    options: &ImportOptions<'_>,
     report: &mut ImportReport,
 ) -> Result<DraftPolicy, LimitExceeded> {
     let work_budget = &WorkBudget::default();
+    let local_zone: Option<TimeZone> = options.time_zone.and_then(find_time_zone);
     let all_flows = |kinds: &[u128]| FlowSet::all(zones.interface_count(), kinds);
     let (incoming, transit, to_router) = (
         all_flows(&[FLOW_KIND_UNTRANSLATED, FLOW_KIND_TO_ROUTER]),
@@ -66,7 +72,8 @@ pub(super) fn convert_ruleset(
         nat_mappings: &NatMappings::default(),
         budget: work_budget,
         lists,
-        use_address_lists,
+        use_address_lists: options.use_address_lists,
+        is_time_zone_known: local_zone.is_some(),
         ipsets_filled_by_rules: &ruleset.ipsets_filled_by_rules,
         listed_flows: &[],
         violated_guards: &BTreeSet::new(),
@@ -93,13 +100,16 @@ pub(super) fn convert_ruleset(
 
     let context = ConditionEvalContext { nat_mappings: &nat.nat_mappings, ..context };
     let mut rules = nat.transit_deny_decisions;
-    rules.extend(evaluate_filter_chains(&mut evaluator, context)?);
+    let (filtered, cut_off_flows) = evaluate_filter_chains(&mut evaluator, context)?;
+    rules.extend(filtered);
+    let mut timing =
+        TimingWriter { local_zone: local_zone.as_ref(), cut_off_flows, schedules: ScheduleWriter::default() };
 
     let context = ConditionEvalContext { all_flows: &to_router, path: FlowPath::ToRouter, ..context };
     let mut services = nat.to_router_deny_decisions;
     let input_nat_decisions =
         evaluator.evaluate_hook(ConditionEvalContext { hook: Hook::Input, ..context }, true)?;
-    let filtered = evaluate_filter_chains(&mut evaluator, context)?;
+    let (filtered, _) = evaluate_filter_chains(&mut evaluator, context)?;
     services.extend(intersect_accepted_flows(&filtered, &input_nat_decisions, work_budget)?);
 
     objects.draft_policy.mss = convert_clamps(&evaluator.mss_clamps, evaluator.report);
@@ -130,6 +140,7 @@ pub(super) fn convert_ruleset(
             std::mem::take(&mut guards.transit_decisions),
             allowed,
             &nat.nat_mappings.port_forwards,
+            &mut timing,
             &mut objects,
         )?;
     }
@@ -140,15 +151,22 @@ pub(super) fn convert_ruleset(
         &mut objects,
     )?;
     guards.write_settings(&mut objects.draft_policy);
+    timing.schedules.finish(&mut objects.draft_policy, report);
+    if objects.draft_policy.schedule.iter().any(|schedule| schedule.time_zone != "UTC") {
+        let message = "Check the schedules: they follow local time, including daylight saving. The kernel uses a \
+            fixed offset for `meta hour`, and its own time zone, often UTC, for `meta day` and `--kerneltz`";
+        report.remarks.push(message.to_owned());
+    }
     Ok(objects.draft_policy)
 }
 
 /// Returns the filter decisions for entire flows. A session permits all packets of its flow, so a flow is
-/// permitted only if the ruleset accepts its first packet, later packets and replies at every hook.
+/// permitted only if the ruleset accepts its first packet, later packets and replies at every hook. Also returns the
+/// result of [`flows_cut_off`].
 fn evaluate_filter_chains(
     evaluator: &mut ChainEvaluator<'_>,
     context: ConditionEvalContext<'_>,
-) -> Result<Vec<FlowDecision>, LimitExceeded> {
+) -> Result<(Vec<FlowDecision>, Vec<FlowSet>), LimitExceeded> {
     let ruleset: &Ruleset = evaluator.ruleset;
     let chain_locations: BTreeSet<u32> = ruleset
         .tables
@@ -157,6 +175,7 @@ fn evaluate_filter_chains(
         .map(|chain| chain.location_id)
         .collect();
     let mut decisions = evaluator.evaluate_packet_class(context, PacketClass::First)?;
+    let mut follow_ups: Vec<Vec<FlowDecision>> = Vec::new();
     for (packets, packet_label) in [(PacketClass::Later, "later packets"), (PacketClass::Replies, "replies")]
     {
         let mut follow_up = evaluator.evaluate_packet_class(context, packets)?;
@@ -184,8 +203,10 @@ fn evaluate_filter_chains(
         }
         evaluator.widened_drops.clear();
         decisions = intersect_accepted_flows(&decisions, &follow_up, context.budget)?;
+        follow_ups.push(follow_up);
     }
-    Ok(decisions)
+    let cut_off: Vec<FlowSet> = flows_cut_off(&decisions, &follow_ups, context.budget)?;
+    Ok((decisions, cut_off))
 }
 
 /// Returns the source locations of the drops in `follow_up`, the decisions for later packets or replies, that

@@ -5,11 +5,19 @@ use super::ranges::RangeSet;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Index;
+use tidegate_rules::SECONDS_PER_DAY;
 
 /// A dimension of a flow set. [`FlowSet::subtract`] depends on the order: source ports are split after services,
 /// and therefore only for protocols that have ports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FlowAxis {
+    /// The second of the week in UTC, counted from the start of Monday.
+    UtcWeek,
+    /// The date and time in UTC, as seconds since the start of 1970.
+    UtcDate,
+    /// Like the two above, but in local time. Treating all four as independent only adds times that never occur.
+    LocalWeek,
+    LocalDate,
     /// Index of the ingress interface of the first packet.
     Ingress,
     /// Index of the egress interface of the first packet.
@@ -22,7 +30,14 @@ pub(super) enum FlowAxis {
     SourcePort,
 }
 
-const ALL_FLOW_AXES: [FlowAxis; 7] = [
+pub(super) const UTC_AXES: [FlowAxis; 2] = [FlowAxis::UtcWeek, FlowAxis::UtcDate];
+pub(super) const LOCAL_AXES: [FlowAxis; 2] = [FlowAxis::LocalWeek, FlowAxis::LocalDate];
+pub(super) const LAST_SECOND_OF_WEEK: u128 = 7 * SECONDS_PER_DAY as u128 - 1;
+/// All values of a week axis and of a date axis.
+const ALL_TIMES: [(u128, u128); 2] = [(0, LAST_SECOND_OF_WEEK), (0, u128::MAX)];
+
+/// The time axes are last, so that as few pieces of a difference as possible depend on them.
+const ALL_FLOW_AXES: [FlowAxis; 11] = [
     FlowAxis::Ingress,
     FlowAxis::Egress,
     FlowAxis::FlowKind,
@@ -30,6 +45,10 @@ const ALL_FLOW_AXES: [FlowAxis; 7] = [
     FlowAxis::Destination,
     FlowAxis::Service,
     FlowAxis::SourcePort,
+    FlowAxis::UtcDate,
+    FlowAxis::LocalDate,
+    FlowAxis::UtcWeek,
+    FlowAxis::LocalWeek,
 ];
 
 /// A flow whose destination is not translated.
@@ -40,13 +59,14 @@ pub(super) const FLOW_KIND_DNAT: u128 = 1;
 pub(super) const FLOW_KIND_TO_ROUTER: u128 = 2;
 
 /// The Cartesian product of a set of values for each [`FlowAxis`], which is what a single rule can match. The set
-/// is never empty, and its source and destination have the same address families.
+/// is never empty, and its source and destination have the same address families. Because the time is an axis, a
+/// set covers or hides another only at its own times.
 ///
 /// The contents of an address list are unknown during the import, so membership in a list is a further, binary
 /// axis. `lists::ListRegistry` assigns one bit to each combination of a list and an endpoint of the flow.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct FlowSet {
-    axes: [RangeSet; 7],
+    axes: [RangeSet; 11],
     /// Bitmask of the lists that must contain the flow's address.
     in_lists: u128,
     /// Bitmask of the lists that must not contain the flow's address. Shares no bit with `in_lists`.
@@ -66,7 +86,12 @@ impl FlowSet {
     pub(super) fn all(interface_count: usize, kinds: &[u128]) -> FlowSet {
         let interfaces = RangeSet::from_range(0, interface_count.saturating_sub(1) as u128);
         let addresses = RangeSet::from_range(0, u128::MAX);
-        let axes: [RangeSet; 7] = [
+        let [week, dates] = ALL_TIMES.map(|(first, last)| RangeSet::from_range(first, last));
+        let axes: [RangeSet; 11] = [
+            week.clone(),
+            dates.clone(),
+            week,
+            dates,
             interfaces.clone(),
             interfaces,
             RangeSet::from_values(kinds.iter().copied()),
@@ -106,6 +131,27 @@ impl FlowSet {
     /// Widens the set by removing the conditions that an address is not in a list.
     pub(super) fn without_excluded_lists(&self) -> FlowSet {
         FlowSet { not_in_lists: 0, ..self.clone() }
+    }
+
+    pub(super) fn depends_on_time(&self) -> bool {
+        self.depends_on_time_axes(UTC_AXES) || self.depends_on_time_axes(LOCAL_AXES)
+    }
+
+    pub(super) fn depends_on_time_axes(&self, axes: [FlowAxis; 2]) -> bool {
+        axes.into_iter().zip(ALL_TIMES).any(|(axis, all)| !self[axis].iter().eq([all]))
+    }
+
+    /// Widens the set by removing all conditions on the time.
+    pub(super) fn at_any_time(&self) -> FlowSet {
+        let mut flows: FlowSet = self.clone();
+        if self.depends_on_time() {
+            for (axis, (first, last)) in
+                [UTC_AXES, LOCAL_AXES].into_iter().flat_map(|it| it.into_iter().zip(ALL_TIMES))
+            {
+                flows.axes[axis as usize] = RangeSet::from_range(first, last);
+            }
+        }
+        flows
     }
 
     /// Restricts one axis to `values`. Returns `None` if no flows remain.
@@ -151,7 +197,8 @@ impl FlowSet {
             .zip(&other.axes)
             .map(|(a, b)| a.range_count().min(b.range_count()))
             .sum::<usize>();
-        budget.spend(1 + comparisons / 32)?;
+        // The first range of each time axis is free.
+        budget.spend(1 + comparisons.saturating_sub(4) / 32)?;
         if !self.overlaps(other) {
             return Ok(None);
         }

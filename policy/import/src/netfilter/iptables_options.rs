@@ -25,6 +25,11 @@ const EXTENSION_OPTIONS: &[(&str, &str)] = &[
     ("rt", "--rt-type --rt-segsleft --rt-len --rt-0-res --rt-0-addrs --rt-0-not-strict"),
     ("frag", "--fragid --fraglen --fragres --fragfirst --fragmore --fraglast"),
     ("tcpmss", "--mss"),
+    (
+        "time",
+        "--timestart --timestop --weekdays --monthdays --datestart --datestop --contiguous --kerneltz \
+         --localtz --utc",
+    ),
     ("REJECT", "--reject-with"),
     ("DNAT", "--to-destination --random --persistent"),
     ("SNAT", "--to-source --random --random-fully --persistent"),

@@ -6,6 +6,7 @@ use super::iptables_match::{parse_condition, parse_ipset_match};
 use super::iptables_options::{Extension, RuleOption, parse_options};
 use super::iptables_target::parse_target;
 use super::ruleset::{DynamicList, MatchCondition, Rule, Table, Target};
+use super::time_matches::parse_iptables_time;
 
 /// Match extensions whose name alone imposes no condition. Their options are parsed individually.
 const EXTENSIONS_WITHOUT_IMPLICIT_CONDITION: [&str; 15] = [
@@ -101,6 +102,12 @@ pub(super) fn parse_rule(
                 match extension.name {
                     name if EXTENSIONS_WITHOUT_IMPLICIT_CONDITION.contains(&name) => continue,
                     "set" => parse_ipset_match(&extension)?,
+                    "time" if extension.has("--monthdays") => {
+                        MatchCondition::unsupported("-m time --monthdays")
+                    }
+                    "time" => parse_iptables_time(&extension).unwrap_or_else(|| {
+                        MatchCondition::Unsupported("the import cannot read the options of `-m time`".into())
+                    }),
                     _ => iptables_guards::parse_match(&extension, context)?,
                 }
             }

@@ -12,6 +12,7 @@
 //! | `ruleset`, `reachability`, `zones` | Model the ruleset, find its relevant chains, and assign interfaces to zones |
 //! | `ranges`, `encoding`, `flows`, `overlaps`, `decisions` | Implement number sets, flow sets and decision lists |
 //! | `matching`, `evaluator`, `convert` | Evaluate a condition, a chain and all hooks, respectively |
+//! | `time_matches`, `timing` | Parse matches on the time, and write them as schedules |
 //! | `dynamic_lists` | Tracks the flows that add themselves to a ban list |
 //! | `guards`, `limits` | Convert limits and reverse-path checks, or report them as missing |
 //! | `nat`, `rules`, `services`, `mss`, `objects` | Write the policy tables |
@@ -52,6 +53,8 @@ mod rules;
 mod ruleset;
 mod services;
 mod shared_tables;
+mod time_matches;
+mod timing;
 mod widening;
 mod zones;
 
@@ -88,7 +91,7 @@ pub(crate) fn import(
     reachability::report_unimported_features(&ruleset, &mut report);
     let zones = ZoneMap::new(&ruleset, options.interfaces_by_zone, options.addresses_by_interface)?;
     let converted: Result<DraftPolicy, LimitExceeded> =
-        convert::convert_ruleset(&ruleset, &zones, &known_families, options.use_address_lists, &mut report);
+        convert::convert_ruleset(&ruleset, &zones, &known_families, options, &mut report);
     let draft = converted.map_err(|limit_error| {
         let message = format!(
             "the ruleset is too complex to import: it needs more {}",

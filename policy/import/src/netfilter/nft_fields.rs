@@ -7,6 +7,7 @@ use super::nft_json::{
 };
 use super::ranges::RangeSet;
 use super::ruleset::{ESSENTIAL_TCP_FLAG_COMBINATIONS, Guard, MatchCondition, PacketSide};
+use super::time_matches::parse_nft_time;
 use serde_json::Value;
 
 const WILDCARD_IN_SET_REASON: &str = "wildcard interface names (such as `eth*`) cannot be imported from a set. Write a \
@@ -116,7 +117,9 @@ pub(super) fn equals_any_element_condition(left: &Value, elements: &[&Value]) ->
         }));
     }
     let Some(field) = parse_match_field(left) else {
-        return parse_flags_comparison(left, "==", elements).unwrap_or_else(|| unsupported_condition(left));
+        return parse_flags_comparison(left, "==", elements)
+            .or_else(|| parse_nft_time(left, values()))
+            .unwrap_or_else(|| unsupported_condition(left));
     };
     let ranges =
         |parse: &dyn Fn(&Value) -> Option<(u128, u128)>| values().map(parse).collect::<Option<RangeSet>>();

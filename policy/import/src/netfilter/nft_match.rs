@@ -10,6 +10,7 @@ use super::nft_json::{
 };
 use super::ranges::RangeSet;
 use super::ruleset::{DynamicList, Guard, MatchCondition};
+use super::time_matches::parse_nft_date_comparison;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -135,7 +136,9 @@ impl<'j> NamedObjects<'j> {
             ("==" | "!=" | "in", None) if !is_list => {
                 self.membership_condition(left, elements.iter().collect(), None)
             }
-            _ => parse_port_comparison(left, operator, right).unwrap_or_else(|| unsupported_condition(left)),
+            _ => parse_port_comparison(left, operator, right)
+                .or_else(|| parse_nft_date_comparison(left, operator, right))
+                .unwrap_or_else(|| unsupported_condition(left)),
         };
         Ok(with_protocol_dependencies(left, comparison.negated_if(operator == "!=")))
     }

@@ -1,6 +1,6 @@
 //! Converts the decisions of filter chains to `[[rule]]` tables.
 
-use super::super::draft::{DraftLog, DraftRule, NameAllocator};
+use super::super::draft::{DraftLog, DraftRule, DraftTiming, NameAllocator};
 use super::super::report::{ImportReport, TrafficEffect};
 use super::decisions::{
     DecisionSource, FlowDecision, Verdict, build_overlap_index, push_decision, remove_redundant_decisions,
@@ -17,6 +17,7 @@ use super::matching::PortForward;
 use super::objects::ObjectWriter;
 use super::ranges::RangeSet;
 use super::ruleset::Ruleset;
+use super::timing::TimingWriter;
 use super::widening::flows_with_other_outcome;
 use super::zones::ZoneMap;
 use std::collections::BTreeSet;
@@ -44,6 +45,7 @@ impl RuleWriter<'_> {
         decisions: Vec<FlowDecision>,
         all_flows: &FlowSet,
         port_forwards: &[PortForward],
+        timing: &mut TimingWriter<'_>,
         objects: &mut ObjectWriter<'_>,
     ) -> Result<(), LimitExceeded> {
         let decisions = self.convert_to_zone_decisions(decisions)?;
@@ -64,7 +66,7 @@ impl RuleWriter<'_> {
             .pop_if(|last| last.verdict == Verdict::Deny && last.log == logs_default_deny)
             .is_some()
         {}
-        let decisions = self.merge_decisions_to_fit_limits(decisions)?;
+        let mut decisions = self.merge_decisions_to_fit_limits(decisions)?;
         // If all counters are zero, the ruleset was probably just loaded, so they do not indicate unused
         // rules.
         let has_nonzero_counter = self
@@ -74,8 +76,9 @@ impl RuleWriter<'_> {
             .any(|location| location.packet_count.is_some_and(|n| n > 0));
         let (mut names, mut unused) = (NameAllocator::default(), BTreeSet::new());
         let mut blanket_denies: Vec<String> = Vec::new();
-        for decision in &decisions {
+        for decision in &mut decisions {
             self.work_budget.current_location_id.set(decision.location_id);
+            let Some(timing) = self.write_timing(decision, timing)? else { continue };
             let application =
                 objects.application_list(&decision.flows, decision.verdict == Verdict::Accept)?;
             let rule_name = self.ruleset.rule_or_chain_name(decision.location_id);
@@ -105,6 +108,7 @@ impl RuleWriter<'_> {
                     Verdict::Reject => "reject",
                     _ => "deny",
                 },
+                timing,
                 limit: decision
                     .limit
                     .as_deref()
@@ -157,6 +161,31 @@ impl RuleWriter<'_> {
             );
         }
         Ok(())
+    }
+
+    /// Returns the timing of a decision's rules. If schedules cannot express it, reports that, and makes a deny
+    /// permanent or returns `None` for a permit.
+    fn write_timing(
+        &mut self,
+        decision: &mut FlowDecision,
+        writer: &mut TimingWriter<'_>,
+    ) -> Result<Option<DraftTiming>, LimitExceeded> {
+        self.work_budget.spend(if decision.flows.depends_on_time() {
+            writer.cut_off_flows.len()
+        } else {
+            0
+        })?;
+        let reason: String = match writer.write(decision) {
+            Ok(timing) => return Ok(Some(timing)),
+            Err(cause) => format!("the rule's schedule cannot be imported: {cause}"),
+        };
+        let is_deny: bool = decision.verdict.is_deny_or_reject();
+        let effect = if is_deny { TrafficEffect::DeniesMore } else { TrafficEffect::PermitSkipped };
+        let name: &str = self.ruleset.rule_or_chain_name(decision.location_id);
+        self.report.add_finding(decision.location_id, &reason, effect, Some(name));
+        decision.flows = decision.flows.at_any_time();
+        decision.deny_widening_reason = Some(reason.into());
+        Ok(is_deny.then(DraftTiming::default))
     }
 
     /// Merges adjacent decisions with the same action if the list exceeds the policy limits. Otherwise
@@ -304,8 +333,11 @@ fn describe_blanket_deny(decision: &FlowDecision, all_flows: &FlowSet) -> Option
     ]
     .into_iter()
     .all(|axis| decision.flows[axis].covers(&family[axis]));
-    (decision.deny_widening_reason.is_some() && is_total && !decision.flows.depends_on_lists())
-        .then_some(traffic)
+    (decision.deny_widening_reason.is_some()
+        && is_total
+        && !decision.flows.depends_on_lists()
+        && !decision.flows.depends_on_time())
+    .then_some(traffic)
 }
 
 /// Builds a rule description from the source rule's comment and packet counter.

@@ -3,6 +3,7 @@
 use super::super::ImportError;
 use super::super::draft::NameAllocator;
 use super::encoding::IpFamily;
+use super::flows::FlowAxis;
 use super::ranges::RangeSet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -235,6 +236,8 @@ pub(super) enum MatchCondition {
     InIpset(PacketSide, Rc<str>),
     /// The flow has itself passed a rule that adds it to the list.
     AddedItself(DynamicList),
+    /// The packet arrives at one of these values of a time axis.
+    Time(FlowAxis, RangeSet),
     /// A condition that the import cannot evaluate, with the reason.
     Unsupported(Rc<str>),
 }

@@ -22,6 +22,7 @@ mod netfilter_nat;
 mod netfilter_nft;
 mod netfilter_nft_statements;
 mod property;
+mod schedules;
 mod summary;
 mod timeouts;
 

@@ -6,10 +6,11 @@
 
 mod addresses;
 
+use super::super::schedules::UNKNOWN_TIME_ZONE_REASON;
 use super::decisions::FlowDecision;
 use super::encoding::{self, ICMP_QUERY_AND_REPLY_TYPES, PROTOCOLS_WITH_PORTS, TCP};
 use super::flows::{
-    FLOW_KIND_DNAT, FlowAxis, FlowSet, LimitExceeded, WorkBudget, merge_flow_sets, subtract_all,
+    FLOW_KIND_DNAT, FlowAxis, FlowSet, LOCAL_AXES, LimitExceeded, WorkBudget, merge_flow_sets, subtract_all,
 };
 use super::lists::ListRegistry;
 use super::ranges::RangeSet;
@@ -110,6 +111,7 @@ pub(super) struct ConditionEvalContext<'v> {
     pub(super) lists: &'v ListRegistry,
     /// True if ipsets become address lists.
     pub(super) use_address_lists: bool,
+    pub(super) is_time_zone_known: bool,
     pub(super) ipsets_filled_by_rules: &'v BTreeSet<String>,
     pub(super) listed_flows: &'v [ListedFlows],
     /// The guards that the packets violate. Ordinary traffic violates none.
@@ -222,8 +224,24 @@ impl ConditionEvalContext<'_> {
                 }
             }
             MatchCondition::InIpset(side, name) => self.match_ipset(*side, name),
+            MatchCondition::Time(axis, values) => self.match_time(*axis, values),
             MatchCondition::AddedItself(list) => self.match_listed_flows(list)?,
         })
+    }
+
+    fn match_time(&self, axis: FlowAxis, values: &RangeSet) -> Vec<FlowsAndUncertaintyReason> {
+        let reason: &str = if values.covers(&self.all_flows[axis]) {
+            return self.all_flows_if(true);
+        } else if self.is_nat {
+            "Tidegate's NAT rules cannot depend on the time"
+        } else if self.path != FlowPath::Transit {
+            "access to the node itself cannot depend on the time"
+        } else if LOCAL_AXES.contains(&axis) && !self.is_time_zone_known {
+            UNKNOWN_TIME_ZONE_REASON
+        } else {
+            return self.match_axis(axis, values);
+        };
+        vec![(self.all_flows.clone(), Some(reason.into()))]
     }
 
     fn match_listed_flows(
@@ -236,7 +254,8 @@ impl ConditionEvalContext<'_> {
         let is_in_list =
             |it: &&ListedFlows| it.list == list.name && it.is_server == self.is_server_side(list.side);
         let members = self.listed_flows.iter().filter(is_in_list).flat_map(|it| &it.flows);
-        Ok(members.map(|flows| (flows.clone(), Some(reason.clone()))).collect())
+        // An entry outlives the time at which it was added.
+        Ok(members.map(|flows| (flows.at_any_time(), Some(reason.clone()))).collect())
     }
 
     /// Returns the complement of the flows that satisfy `condition`. An uncertain match stays uncertain.

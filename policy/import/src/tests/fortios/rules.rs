@@ -160,7 +160,7 @@ fn permit_with_external_condition_is_skipped() {
         (base_config.replace("\"always\"", "\"office\""), "schedule office"),
         (
             base_config.clone() + &config_table("firewall schedule recurring", &["always; day monday"]),
-            "schedule always",
+            "`--time-zone`",
         ),
         (
             base_config.clone() + &config_table("system interface", &["lan; security-mode captive-portal"]),
