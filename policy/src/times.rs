@@ -17,6 +17,11 @@ pub(crate) fn parse_weekly_entry(text: &str) -> Result<Vec<Range<u32>>, String> 
             "write days and times, as in \"mon-fri 08:00-18:00\" or \"mon-sun 00:00-24:00\"".to_owned()
         );
     };
+    if times.contains(',') {
+        return Err(
+            "write one entry for each window, as in [\"mon 08:00-12:00\", \"mon 13:00-18:00\"]".to_owned()
+        );
+    }
     let (start, end) = (parse_time_of_day(start)?, parse_time_of_day(end)?);
     if start == SECONDS_PER_DAY {
         return Err("a window cannot start at 24:00; write 00:00 and the next day".to_owned());

@@ -34,6 +34,10 @@ pub enum AgreedTime {
     Alone,
     /// The node goes by its own clock, because the clocks conflict and no member has an agreed time.
     Disputed,
+    /// The node goes by the clock of a member that was `Alone`, although no second clock confirms it.
+    Following {
+        offset_from_boot_ms: i64,
+    },
     Agreed {
         offset_from_boot_ms: i64,
     },
@@ -45,7 +49,9 @@ impl AgreedTime {
         match self {
             AgreedTime::Waiting => None,
             AgreedTime::Alone | AgreedTime::Disputed => Some(local.unix_ms).filter(is_set),
-            AgreedTime::Agreed { offset_from_boot_ms } => Some(local.since_boot_ms + offset_from_boot_ms),
+            AgreedTime::Following { offset_from_boot_ms } | AgreedTime::Agreed { offset_from_boot_ms } => {
+                Some(local.since_boot_ms + offset_from_boot_ms)
+            }
         }
     }
 
@@ -69,11 +75,15 @@ impl AgreedTime {
         } else if matches!(self, AgreedTime::Agreed { .. }) {
             return self;
         }
+        if let Some(time) = others.iter().filter_map(|it| it.agreed_ms).find(is_set) {
+            return agreed(time);
+        }
         // Two nodes that go by their own clocks must not swap them.
-        let has_time = self.unix_ms(local).is_some();
-        let trusted_alone = others.iter().filter(|it| it.is_trusted_alone && !has_time).map(|it| it.wall_ms);
-        match others.iter().filter_map(|it| it.agreed_ms).chain(trusted_alone).find(is_set) {
-            Some(time) => agreed(time),
+        let is_following = matches!(self, AgreedTime::Following { .. });
+        let may_follow = is_following || self.unix_ms(local).is_none();
+        match others.iter().filter(|it| it.is_trusted_alone && may_follow).map(|it| it.wall_ms).find(is_set) {
+            Some(time) => AgreedTime::Following { offset_from_boot_ms: time - local.since_boot_ms },
+            None if is_following => self,
             None if self == AgreedTime::Waiting && may_wait => self,
             None if is_single || self == AgreedTime::Alone => AgreedTime::Alone,
             None => AgreedTime::Disputed,
@@ -156,6 +166,17 @@ mod tests {
         assert_eq!(error_after(AgreedTime::Waiting, -NOW, &[], false), None);
         let alone = AgreedTime::Waiting.after_round(clocks(HOUR), &[], false);
         assert_eq!(alone.unix_ms(clocks(0)), Some(NOW), "NTP has corrected the clock");
+    }
+
+    /// Fails if a single clock comes back to its node as an agreed time, and so outlasts its correction.
+    #[test]
+    fn followed_clock_is_not_agreed() {
+        let follower =
+            AgreedTime::Waiting.after_round(clocks(0), &[AgreedTime::Alone.report(clocks(HOUR))], true);
+        assert_eq!(error_after(follower, 0, &[], false), Some(HOUR));
+        let first = AgreedTime::Alone.after_round(clocks(HOUR), &[follower.report(clocks(0))], false);
+        assert_eq!(first.unix_ms(clocks(0)), Some(NOW));
+        assert_eq!(error_after(follower, 0, &[first.report(clocks(0))], false), Some(0));
     }
 
     /// Fails if a node with the right time adopts a wrong one, although nothing shows which is right.

@@ -122,7 +122,7 @@ fn examples_in_the_guide_switch_on_time() {
         assert_both_reset(connection);
         assert!(!is_open(&lab, port), "{example}");
     }
-    assert!(node.run_checked(&["events"]).unwrap().contains("contractor is no longer in force"));
+    assert!(node.run_checked(&["events"]).unwrap().contains("contractor is no longer active"));
     let shown = node.json(&["policy", "show"]).unwrap();
     assert_eq!(shown["rules"][0]["timing"]["in_force"], false, "{shown}");
 }

@@ -61,7 +61,7 @@ pub struct Flow<'a> {
     pub is_dnat: bool,
 }
 
-/// A compiled policy revision with a snapshot of its address lists and of the rules that are in force. It is
+/// A compiled policy revision with a snapshot of its address lists and of the rules that are active. It is
 /// immutable. Share it as `Arc<Policy>`.
 #[derive(Debug)]
 pub struct Policy {
@@ -239,7 +239,7 @@ impl Policy {
         build(self.list_conditions.resolve_lists(addresses), retired.map(|it| Box::new(build(it, None))))
     }
 
-    /// Returns this policy with the rules that are in force at `time`.
+    /// Returns this policy with the rules that are active at `time`.
     pub fn at_time(&self, time: ScheduleTime) -> Policy {
         self.with_rule_states(&Arc::new(self.timetable.states_at(time)))
     }
@@ -266,11 +266,11 @@ impl Policy {
     }
 
     /// Compares two results of [`Policy::at_time`] for one policy.
-    pub fn has_same_rules_in_force(&self, other: &Policy) -> bool {
+    pub fn has_same_active_rules(&self, other: &Policy) -> bool {
         self.rule_states == other.rule_states
     }
 
-    /// Returns the file index of each rule that has switched since `before`, and whether it is in force now. Both
+    /// Returns the file index of each rule that has switched since `before`, and whether it is active now. Both
     /// policies must come from one compilation.
     pub fn switched_rules(&self, before: &Policy) -> Vec<(u32, bool)> {
         self.timetable.differences(&before.rule_states, &self.rule_states)
@@ -335,7 +335,7 @@ impl Policy {
         is_dnat: bool,
         position: FlowPrefixPositions,
     ) -> PolicyDecision {
-        self.search(Flow { zones: [from, to], tuple, is_dnat }, position, TimedRules::InForce)
+        self.search(Flow { zones: [from, to], tuple, is_dnat }, position, TimedRules::Active)
     }
 
     /// Like [`Policy::evaluate_with_dnat_flag`], with a choice of timed rules.
@@ -368,15 +368,15 @@ impl Policy {
         }
     }
 
-    /// Returns the file indices of the rules that would decide the flow if they were in force, in file order.
+    /// Returns the file indices of the rules that would decide the flow if they were active, in file order.
     pub fn skipped_rules(&self, flow: Flow<'_>) -> Vec<u32> {
         let Some(indexed) = self.with_zone_indices(flow) else { return Vec::new() };
         let (position, mut skipped) = (self.rule_matcher.prefix_position(flow.tuple), Vec::new());
         let found = self.rule_matcher.first_match(indexed, position, u32::MAX, |rule| {
             self.label_if_matching(rule, flow, || true)?;
-            let is_in_force = self.admits(rule, TimedRules::InForce, flow.tuple);
-            skipped.extend((!is_in_force).then_some(rule));
-            is_in_force.then_some(())
+            let is_active = self.admits(rule, TimedRules::Active, flow.tuple);
+            skipped.extend((!is_active).then_some(rule));
+            is_active.then_some(())
         });
         skipped.retain(|rule| found.is_none_or(|(decisive, ())| *rule < decisive));
         skipped.sort_unstable();

@@ -6,7 +6,7 @@
 //!    keeps file parsing out of the packet path.
 //! 2. [`compile`] turns the file into an immutable [`Policy`].
 //! 3. [`Policy::with_address_lists`] adds the current contents of the address lists, and [`Policy::at_time`]
-//!    selects the rules that are in force.
+//!    selects the rules that are active.
 //! 4. Engines call a variant of [`Policy::evaluate`] for each new flow.
 //!
 //! This crate must not do I/O, and [`Policy::evaluate`] must not allocate, block or log.

@@ -1,4 +1,4 @@
-//! The times at which rules are in force. Every result is computed from a given time, because clocks jump.
+//! The times at which rules are active. Every result is computed from a given time, because clocks jump.
 
 use crate::KeepSessions;
 use jiff::Timestamp;
@@ -95,11 +95,11 @@ pub struct RuleTiming {
 }
 
 impl RuleTiming {
-    pub fn is_in_force_at(&self, schedules: &[Schedule], unix_s: i64) -> bool {
-        self.is_in_force_with(|index| schedules[index].is_open_at(unix_s), unix_s)
+    pub fn is_active_at(&self, schedules: &[Schedule], unix_s: i64) -> bool {
+        self.is_active_with(|index| schedules[index].is_open_at(unix_s), unix_s)
     }
 
-    pub(crate) fn is_in_force_with(&self, is_open: impl Fn(usize) -> bool, unix_s: i64) -> bool {
+    pub(crate) fn is_active_with(&self, is_open: impl Fn(usize) -> bool, unix_s: i64) -> bool {
         !self.has_expired_at(unix_s)
             && (self.schedules.is_empty() || self.schedules.iter().any(|index| is_open(*index as usize)))
     }
@@ -108,16 +108,16 @@ impl RuleTiming {
         self.expires_unix_s.is_some_and(|expiry| expiry <= unix_s)
     }
 
-    /// Returns the next time at which the rule comes into force or goes out of force, if there is one.
+    /// Returns the next time at which the rule becomes active or inactive, if there is one.
     pub fn next_change(&self, schedules: &[Schedule], unix_s: i64) -> Option<i64> {
-        let is_in_force = self.is_in_force_at(schedules, unix_s);
+        let is_active = self.is_active_at(schedules, unix_s);
         let next_edge =
             |after: &i64| self.own_schedules(schedules).filter_map(|it| it.next_possible_edge(*after)).min();
         std::iter::successors(Some(unix_s), next_edge)
             .take(EXAMINED_EDGES_MAX)
             .take_while(|edge| !self.has_expired_at(*edge))
-            .find(|edge| self.is_in_force_at(schedules, *edge) != is_in_force)
-            .or(self.expires_unix_s.filter(|_| is_in_force))
+            .find(|edge| self.is_active_at(schedules, *edge) != is_active)
+            .or(self.expires_unix_s.filter(|_| is_active))
     }
 
     pub fn own_schedules<'a>(&'a self, schedules: &'a [Schedule]) -> impl Iterator<Item = &'a Schedule> {

@@ -42,7 +42,7 @@ pub struct EventInfo {
     /// `policy`: A revision became active (`in_force`). The policy was rolled back by an operator
     /// (`rolled_back`), or because it was not confirmed in time (`fell_back`). The node cannot enforce a
     /// revision (`refused`), or no longer has a policy and denies all traffic (`withdrawn`). Scheduled or expiring rules
-    /// came into force (`rules_on`) or went out of force (`rules_off`).
+    /// became active (`rules_on`) or inactive (`rules_off`).
     ///
     /// `ageing`: Aggressive ageing started (`aggressive`) or stopped (`normal`).
     ///

@@ -100,7 +100,7 @@ pub struct RuleDetails {
     pub cluster_usage: Option<ClusterRuleUsage>,
 }
 
-/// The times at which a rule is in force. They are in RFC 3339, with the offset of the rule's first schedule.
+/// The times at which a rule is active. They are in RFC 3339, with the offset of the rule's first schedule.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RuleTimingDetails {
     /// The schedules, of which one must be open.
@@ -108,7 +108,7 @@ pub struct RuleTimingDetails {
     pub expires: Option<String>,
     /// `all`, `tcp` or `none`.
     pub keep_sessions: String,
-    /// True if the rule is in force now; null if the node does not know the time.
+    /// True if the rule is active now; null if the node does not know the time.
     pub in_force: Option<bool>,
     /// The time at which `in_force` changes next; null if it never does, or if the time is unknown.
     pub next_change: Option<String>,

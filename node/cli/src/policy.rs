@@ -268,7 +268,7 @@ fn print_timed_rules(rules: &[RuleDetails]) -> Result<(), CommandFailure> {
         return Ok(());
     }
     print("\n")?;
-    print_table(&["RULE", "SCHEDULE", "EXPIRES", "IN FORCE", "NEXT CHANGE"], rows)
+    print_table(&["RULE", "SCHEDULE", "EXPIRES", "ACTIVE", "NEXT CHANGE"], rows)
 }
 
 pub(super) async fn run_reload(

@@ -72,7 +72,7 @@ async fn compare_periodically(
             let round: Round = compare_clocks(core, replication, &active).await;
             problems.replace(Condition::TimeUnknown, describe_unknown_time(&round).as_slice());
             let wrong_clocks: Vec<String> = describe_wrong_clocks(&core.name(), &round);
-            let is_disputed = matches!(round.state, AgreedTime::Alone | AgreedTime::Disputed);
+            let is_disputed = !matches!(round.state, AgreedTime::Agreed { .. });
             problems.replace(Condition::ClocksConflict, if is_disputed { &wrong_clocks } else { &[] });
             problems.replace(Condition::ClockWrong, if is_disputed { &[] } else { &wrong_clocks });
             problems.replace(Condition::ScheduleDiffers, &describe_differing_edges(&active, &round));
@@ -191,9 +191,9 @@ async fn record_edges(core: &NodeCore) {
             if let Some(now) = core.schedule_clock.now() {
                 let current: Policy = active.policy.at_time(Some(now));
                 let switched = last_known.as_ref().map(|it| current.switched_rules(it)).unwrap_or_default();
-                for is_in_force in [false, true] {
-                    let rules = switched.iter().filter(|(_, it)| *it == is_in_force).map(|(index, _)| *index);
-                    edge_event(&current, rules.collect(), is_in_force)
+                for is_active in [false, true] {
+                    let rules = switched.iter().filter(|(_, it)| *it == is_active).map(|(index, _)| *index);
+                    edge_event(&current, rules.collect(), is_active)
                         .into_iter()
                         .for_each(|it| core.journal.record(it));
                 }
@@ -204,7 +204,7 @@ async fn record_edges(core: &NodeCore) {
     }
 }
 
-fn edge_event(policy: &Policy, rule_indices: Vec<u32>, is_in_force: bool) -> Option<JournalEvent> {
+fn edge_event(policy: &Policy, rule_indices: Vec<u32>, is_active: bool) -> Option<JournalEvent> {
     let name = |index: &u32| {
         let rule = &policy.rules()[*index as usize];
         format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name)
@@ -216,6 +216,6 @@ fn edge_event(policy: &Policy, rule_indices: Vec<u32>, is_in_force: bool) -> Opt
         (..=RULES_PER_EVENT_MAX, names) => format!("rules {names} are"),
         (count, names) => format!("rules {names} and {} more are", count - RULES_PER_EVENT_MAX),
     };
-    let text = format!("{rules} {} in force", if is_in_force { "now" } else { "no longer" });
-    Some(JournalEvent::RulesSwitched { text, is_in_force })
+    let text = format!("{rules} {} active", if is_active { "now" } else { "no longer" });
+    Some(JournalEvent::RulesSwitched { text, is_active })
 }

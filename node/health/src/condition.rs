@@ -84,7 +84,7 @@ pub enum Condition {
     PolicyRolledBack(String),
     /// The policy has [scheduled rules](../operating/schedules.md#clocks), and the node does not know the time.
     TimeUnknown(String),
-    /// The members' clocks conflict and nothing shows which is right, so each node follows its own.
+    /// The members' clocks conflict and nothing shows which is right, so schedules may follow the wrong one.
     ClocksConflict(String),
     /// A member's clock is at least a minute off. Schedules do not follow it.
     ClockWrong(String),
@@ -458,7 +458,9 @@ impl Condition {
             Self::PolicyRolledBack(text) => {
                 reported("policy_rolled_back", Warning, Nothing, text, "revert the policy file")
             }
-            Self::TimeUnknown(text) => own("time_unknown", Warning, Nothing, text, "check NTP"),
+            Self::TimeUnknown(text) => {
+                own("time_unknown", Warning, Nothing, text, "if this lasts, check NTP")
+            }
             Self::ClocksConflict(text) => {
                 own("clocks_conflict", Warning, Nothing, text, "check NTP on all members")
             }

@@ -56,7 +56,9 @@ fn parse_time_zone(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
             |name: &&str| name.rsplit('/').next().is_some_and(|city| city.eq_ignore_ascii_case(text));
         let guess = names()
             .find(is_city)
-            .or_else(|| closest_name_with_budget(text, names(), &mut r.suggestion_comparisons_left));
+            .or_else(|| closest_name_with_budget(text, names(), &mut r.suggestion_comparisons_left))
+            // A name that resembles an offset, such as `UTC+1`, means another time.
+            .filter(|_| !text.contains(|it: char| it.is_ascii_digit()));
         let help = guess.map_or_else(
             || "write a name that `timedatectl list-timezones` lists, such as \"Europe/Berlin\"".to_owned(),
             |guess| format!("did you mean \"{guess}\"?"),
@@ -108,7 +110,7 @@ fn parse_time(
     parse(text).map_err(report).ok()
 }
 
-/// Parses a rule's `schedule`, `expires` and `keep_sessions`. Returns `None` if the rule is always in force.
+/// Parses a rule's `schedule`, `expires` and `keep_sessions`. Returns `None` if the rule is always active.
 pub(crate) fn parse_rule_timing(
     section: &TomlSection<'_>,
     action: Option<Action>,

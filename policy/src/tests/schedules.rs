@@ -67,7 +67,7 @@ fn start_and_end_are_local_times_that_limit_the_windows() {
 
 /// Fails if a timed rule shadows the rules after it, which would then leave the matcher.
 #[test]
-fn rule_that_is_not_in_force_is_skipped() {
+fn inactive_rule_is_skipped() {
     let rules =
         rule("contractor", "deny", "expires = '2027-03-15T18:00:00+01:00'") + &rule("last", "permit", "");
     let text = scheduled("Europe/Berlin", OFFICE) + &rules;
@@ -122,6 +122,7 @@ fn mistakes_have_a_location_and_a_fix() {
         (weekly("mo-fr 08:00-18:00"), "weekly", "write mon, tue"),
         (weekly("08:00-18:00"), "weekly", "write days and times"),
         (weekly("mon-fri"), "weekly", "write days and times"),
+        (weekly("mon 08:00-12:00,13:00-18:00"), "weekly", "one entry for each window"),
         (weekly("mon 8am-6pm"), "weekly", "such as 18:30"),
         (weekly("mon 08:00-24:01"), "weekly", "from 00:00 to 24:00"),
         (weekly("mon 24:00-02:00"), "weekly", "00:00 and the next day"),
@@ -130,7 +131,7 @@ fn mistakes_have_a_location_and_a_fix() {
         (scheduled("UTC", &many), "weekly", "combine the days"),
         (scheduled("UTC", ""), "[[schedule]]", "add weekly"),
         (scheduled("Berlin", OFFICE), "time_zone", "Europe/Berlin"),
-        (scheduled("+01:00", OFFICE), "time_zone", "list-timezones"),
+        (scheduled("UTC+1", OFFICE), "time_zone", "list-timezones"),
         (scheduled("UTC", OFFICE).replace("time_zone = \"UTC\"", ""), "[[schedule]]", "add a zone"),
         (scheduled("UTC", "end = '2027-02-30 00:00'"), "end", "2027-03-01 00:00"),
         (scheduled("UTC", "end = '9999-12-31 24:00'"), "end", "2027-03-01 00:00"),
@@ -208,7 +209,7 @@ proptest! {
             let (mut was_open, mut announced) = (is_open_in_model(&windows, zone, first), timing.next_change(&file.schedules, first));
             for time in (first..last).step_by(60) {
                 let is_open = is_open_in_model(&windows, zone, time);
-                prop_assert_eq!([time, time + 59].map(|it| timing.is_in_force_at(&file.schedules, it)), [is_open; 2]);
+                prop_assert_eq!([time, time + 59].map(|it| timing.is_active_at(&file.schedules, it)), [is_open; 2]);
                 prop_assert_eq!(announced == Some(time), is_open != was_open, "at {}", time);
                 if is_open != was_open {
                     (was_open, announced) = (is_open, timing.next_change(&file.schedules, time));

@@ -157,8 +157,8 @@ impl Forwarder {
 
 impl Transmitter<'_> {
     /// Drops a packet to a public NAT address that has no session, such as a late reply. A mid-stream TCP
-    /// segment gets a reset if any rule uses `tcp_rst` or `reject`, or after an edge, and this node is in sync. A SYN (as in a
-    /// port scan) never does.
+    /// segment gets a reset if any rule uses `tcp_rst` or `reject`, or shortly after an edge, and this node is in
+    /// sync. A SYN (as in a port scan) never does.
     #[cold]
     pub(super) fn drop_unmatched_nat_packet(
         &mut self,
@@ -170,7 +170,9 @@ impl Transmitter<'_> {
         let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
         let policy_sends_resets =
             state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
-        if is_midstream && (policy_sends_resets || is_edge_recent(state)) && may_reject_sessionless(state) {
+        let follows_edge =
+            || is_edge_recent(state) && state.policy().is_some_and(|it| !it.is_blocked(ctx.tuple.src));
+        if is_midstream && (policy_sends_resets || follows_edge()) && may_reject_sessionless(state) {
             self.send_reset_or_unreachable(state, data, ctx, now);
         }
         Verdict::Drop(DropReason::NatMismatch)
@@ -300,7 +302,7 @@ fn egress_zone_if_resettable(state: &ShardState, ctx: &PacketContext) -> Option<
 }
 
 fn is_edge_recent(state: &ShardState) -> bool {
-    state.activation.last_edge_at.is_some_and(|at| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
+    state.activation.last_edge.is_some_and(|(at, _)| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
         && state.policy().is_some_and(|policy| !policy.is_time_unknown())
 }
 
@@ -313,7 +315,7 @@ fn was_ended_by_recent_edge(state: &ShardState, ctx: &PacketContext) -> bool {
             let flow = Flow { zones: *zones, tuple, is_dnat: true };
             let permits =
                 |timed_rules| policy.evaluate_with_timed_rules(flow, timed_rules).action == Action::Permit;
-            permits(TimedRules::MostLenient(None)) && !permits(TimedRules::InForce)
+            permits(TimedRules::MostLenient(None)) && !permits(TimedRules::Active)
         },
     )
 }

@@ -22,8 +22,8 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) stamp: PolicyActivationStamp,
     /// The number of generations before the current one that belong to the same policy, up to `REMEMBERED_EDGES_MAX`.
     edge_count: u32,
-    /// Time at which the active policy's timed rules last switched.
-    pub(in crate::engine) last_edge_at: Option<Now>,
+    /// The time at which timed rules last switched, and the generation that began then.
+    pub(in crate::engine) last_edge: Option<(Now, u32)>,
     pub(in crate::engine) activated_at: Now,
     /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
     /// back.
@@ -46,7 +46,7 @@ impl Activation {
             generation: 0,
             stamp: PolicyActivationStamp::from(0),
             edge_count: 0,
-            last_edge_at: None,
+            last_edge: None,
             activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
@@ -61,7 +61,6 @@ impl Activation {
         self.generation = self.generation.wrapping_add(1);
         self.stamp = PolicyActivationStamp::from(self.generation);
         self.edge_count = if is_edge { REMEMBERED_EDGES_MAX.min(self.edge_count + 1) } else { 0 };
-        self.last_edge_at = None;
     }
 
     /// Returns true if `stamp` is outdated, and only because of edges.
@@ -69,8 +68,16 @@ impl Activation {
         (1..=self.edge_count).contains(&stamp.age(self.generation))
     }
 
-    pub(super) fn stamp_of_previous_policy(&self) -> PolicyActivationStamp {
-        PolicyActivationStamp::from(self.generation.wrapping_sub(self.edge_count + 1))
+    /// Returns true if an edge has passed since `stamp` was current, even if the policy has changed too.
+    pub(super) fn has_crossed_edge(&self, stamp: PolicyActivationStamp) -> bool {
+        let is_before = |(_, edge): (Now, u32)| (1..=REMEMBERED_EDGES_MAX).contains(&stamp.age(edge));
+        self.is_outdated_by_edges(stamp)
+            || stamp.age(self.generation) <= REMEMBERED_EDGES_MAX && self.last_edge.is_some_and(is_before)
+    }
+
+    /// Returns a stamp that is outdated, but not because of an edge.
+    pub(super) fn stamp_without_edge(&self) -> PolicyActivationStamp {
+        PolicyActivationStamp::from(self.generation.wrapping_sub(REMEMBERED_EDGES_MAX + 1))
     }
 
     pub(in crate::engine) fn record_policy(&mut self, contents_hash: u64, now: Now) {

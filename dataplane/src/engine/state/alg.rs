@@ -57,7 +57,7 @@ impl ShardState {
         let policy = self.policy.as_ref()?.for_existing_sessions();
         let control = Flow { zones: [from, to], tuple: &real, is_dnat: real != control_tuple };
         // The control session may belong to another shard, so the rule that keeps it is not known.
-        let decision = [TimedRules::InForce, TimedRules::OrKeeping(None)]
+        let decision = [TimedRules::Active, TimedRules::OrKeeping(None)]
             .into_iter()
             .map(|timed_rules| policy.evaluate_with_timed_rules(control, timed_rules))
             .find(|decision| decision.action == Action::Permit)

@@ -41,7 +41,7 @@ impl PolicyInput {
     /// A multicast session has a rule for each egress zone, but records only one, so `keep_sessions` skips it.
     pub(in crate::engine) fn timed_rules(&self) -> TimedRules {
         if self.tuple.dst.is_multicast() {
-            TimedRules::InForce
+            TimedRules::Active
         } else {
             TimedRules::OrKeeping(Some(self.rule))
         }
@@ -160,27 +160,29 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Returns true if the session is denied because of an edge, and not because the policy or a list has changed.
+    /// Returns true if the time denies the session, and an edge has passed since it was last permitted.
     pub(in crate::engine) fn is_denied_by_edge(&self, slot: SlotId) -> bool {
-        self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
-            && self.is_denied_by_time(slot)
+        self.activation.has_crossed_edge(self.sessions.hot(slot).policy_stamp) && self.is_denied_by_time(slot)
     }
 
     /// Returns true if a session that the active policy does not permit must be kept, because the denial may
-    /// not last: the policy is awaiting confirmation, a newer revision has permitted the session, or the time is unknown. Blocked and
-    /// multicast sessions are never kept. Neither is a non-TCP session that has lost only its NAT address,
-    /// because its next packet creates a new session.
+    /// not last: the policy is awaiting confirmation, a newer revision has permitted the session, or the time is
+    /// unknown. Blocked and multicast sessions are never kept. Neither is a non-TCP session that has lost only its NAT
+    /// address, because its next packet creates a new session.
     pub(in crate::engine) fn is_kept_despite_denial(&self, slot: SlotId) -> bool {
         let Some(policy) = self.policy else { return false };
         if policy.is_time_unknown() && self.is_denied_by_time(slot) {
             return true;
         }
-        let is_on_trial: bool = self.activation.is_unconfirmed && !self.is_denied_by_edge(slot);
+        // An edge ends a session that the unconfirmed policy has permitted before.
+        let is_unconfirmed: bool = self.activation.is_unconfirmed
+            && !(self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
+                && self.is_denied_by_time(slot));
         let is_policy_outdated: bool = self.replication.is_enabled()
             && self.sessions.cold_lines(slot).policy_revision > policy.revision()
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
         let hot = self.sessions.hot(slot);
-        if !is_policy_outdated && !is_on_trial || is_multicast_session(hot) {
+        if !is_policy_outdated && !is_unconfirmed || is_multicast_session(hot) {
             return false;
         }
         let decision: PolicyDecision = self.policy_input(slot).evaluate(policy);

@@ -219,16 +219,16 @@ impl ShardState {
     }
 
     /// Replaces the active policy with the same one at another time ([`Policy::at_time`]). This is no activation, so
-    /// an unconfirmed policy stays unconfirmed. Does nothing for another revision, or if the same rules are in force.
+    /// an unconfirmed policy stays unconfirmed. Does nothing for another revision, or if the same rules are active.
     pub fn switch_timed_rules(&mut self, policy: &Policy, now: Now) {
         if self
             .policy
             .as_ref()
-            .is_some_and(|it| it.revision() == policy.revision() && !it.has_same_rules_in_force(policy))
+            .is_some_and(|it| it.revision() == policy.revision() && !it.has_same_active_rules(policy))
         {
             self.policy = Some(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
             self.advance_policy_stamp(true);
-            self.activation.last_edge_at = Some(now);
+            self.activation.last_edge = Some((now, self.activation.generation));
         }
     }
 
@@ -246,7 +246,10 @@ impl ShardState {
     /// Removes the session from the fast path and marks it for re-evaluation, as after a policy change.
     pub(in crate::engine) fn mark_for_reevaluation(&mut self, slot: SlotId) {
         self.sessions.unoffload(slot);
-        self.sessions.hot_mut(slot).policy_stamp = self.activation.stamp_of_previous_policy();
+        let stamp = &mut self.sessions.hot_mut(slot).policy_stamp;
+        if *stamp == self.activation.stamp {
+            *stamp = self.activation.stamp_without_edge();
+        }
     }
 
     /// Deactivates the policy and returns it.

@@ -70,6 +70,12 @@ fn lab_before_edge(policy: &str) -> EngineLab {
     lab
 }
 
+fn block(lab: &mut EngineLab, address: &str) {
+    let blocked_addresses =
+        Arc::new(AddressRanges::from_prefixes(&[address.parse::<IpAddr>().unwrap().into()]));
+    lab.set_address_lists(AddressListSnapshot { blocked_addresses, ..Default::default() });
+}
+
 fn both_ends(client_ports: impl IntoIterator<Item = u16>) -> BTreeSet<(PortId, u16)> {
     client_ports.into_iter().flat_map(|port| [(OUT, port), (IN, port)]).collect()
 }
@@ -111,7 +117,7 @@ fn first_packet_after_the_edge_is_stopped_on_both_paths() {
 
 #[test]
 fn translated_connection_is_reset_at_both_ends() {
-    let mut lab = lab_before_edge(&expiring(&pool_nat_policy(), ""));
+    let mut lab = lab_before_edge(&expiring(&pool_nat_policy().replace("reject", "deny"), ""));
     let flow = super::nat::tuple(CLIENT, 4000, SERVER, 80, proto::TCP);
     let packet = super::nat::packet_for_tuple;
     let public = parse_output(&lab.process(OUT, packet(&flow, SYN, (1000, 0))).1).tuple;
@@ -119,6 +125,12 @@ fn translated_connection_is_reset_at_both_ends() {
     assert!(lab.forwards_data(4000, 80));
     lab.set_time(AFTER);
     assert_eq!(lab.collect_resets(), [(OUT, 4000), (IN, public.src_port)].into());
+    // A server that has missed its reset gets another, unless it is blocked.
+    for expected in [1, 0] {
+        lab.verdict(IN, packet(&public.reversed(), ACK, (5001, 1001)));
+        assert_eq!(drain_outbox(&mut lab).len(), expected);
+        block(&mut lab, SERVER);
+    }
 }
 
 #[test]
@@ -158,10 +170,7 @@ fn other_denials_stay_silent() {
     let denials: [fn(&mut EngineLab); 3] = [
         |lab| lab.apply_at(&(rule("new", "http", "deny", "") + &expiring(POLICY, "")), BEFORE, false),
         |lab| lab.apply_at(&expiring(POLICY, "").replace("01:40", "01:00"), BEFORE, false),
-        |lab| {
-            let blocked_addresses = Arc::new(AddressRanges::from_prefixes(&["10.1.0.2/32".parse().unwrap()]));
-            lab.set_address_lists(AddressListSnapshot { blocked_addresses, ..Default::default() });
-        },
+        |lab| block(lab, CLIENT),
     ];
     for (index, deny) in denials.iter().enumerate() {
         let mut lab = lab_before_edge(&expiring(POLICY, ""));
@@ -172,9 +181,30 @@ fn other_denials_stay_silent() {
     }
 }
 
-/// Fails if the edge confirms the policy, or if the trial keeps the edge from ending connections.
+/// Fails if a change before the sweep has reached a connection hides the edge from it.
 #[test]
-fn edge_during_a_trial_ends_only_its_own_connections() {
+fn policy_change_beside_an_edge_loses_no_reset() {
+    for (is_before_edge, is_unconfirmed) in [(true, false), (false, false), (true, true), (false, true)] {
+        let policy = expiring(POLICY, "");
+        let mut lab = lab_before_edge(&policy);
+        lab.connect(4000, 80);
+        if is_before_edge {
+            lab.apply_at(&policy, BEFORE, is_unconfirmed);
+        }
+        lab.set_time(AFTER);
+        if !is_before_edge {
+            lab.apply_at(&policy, AFTER, is_unconfirmed);
+        }
+        let mut resets = lab.collect_resets();
+        lab.apply_at(&policy, AFTER, false);
+        resets.extend(lab.collect_resets());
+        assert_eq!(resets, both_ends([4000]), "{is_before_edge} {is_unconfirmed}");
+    }
+}
+
+/// Fails if the edge confirms the policy, or if an unconfirmed policy keeps the edge from ending connections.
+#[test]
+fn edge_before_confirmation_ends_only_its_own_connections() {
     let policy = expiring(POLICY, "") + &rule("always", "ssh", "permit", "");
     let mut lab = lab_before_edge(&policy);
     lab.connect(4000, 80);

@@ -12,7 +12,7 @@ use tidegate_dataplane::engine::{SynCookieSecret, TablePressure};
 use tidegate_dataplane::group::VirtualAddresses;
 use tidegate_dataplane::route::{PortId, RouteSnapshot};
 use tidegate_netlink::{MirrorUpdate, PortZoneBinding};
-use tidegate_rules::{AddressListSnapshot, AddressRanges, Policy};
+use tidegate_rules::{AddressListSnapshot, AddressRanges, Policy, ScheduleTime};
 use tidegate_workers::{NodeWorkers, WorkerUnresponsive};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -267,14 +267,18 @@ async fn deliver_policies(
         loop {
             let DesiredPolicy { delivery_serial, policy, is_unconfirmed } =
                 desired.borrow_and_update().clone();
-            let policy: Option<Arc<Policy>> = policy.map(|it| Arc::new(it.at_time(clock.now())));
-            delivered.clone_from(&policy);
+            let time: ScheduleTime = clock.now();
+            let [outgoing, policy] =
+                [&delivered, &policy].map(|it| Some(Arc::new(it.as_ref()?.at_time(time))));
+            let incoming: Option<Arc<Policy>> = policy.clone();
             // The worker returns the previous policy, so that the last reference is dropped here and not on
             // the worker.
             let lists = lists.clone();
-            let set = workers.run_on_worker(worker, move |engine, _| {
+            let set = workers.run_on_worker(worker, move |engine, now| {
+                // An edge since the last check must still reset its connections.
+                outgoing.iter().for_each(|it| engine.shard_state.switch_timed_rules(it, now));
                 let previous_lists = engine.shard_state.set_address_lists(lists.borrow().clone());
-                match policy {
+                match incoming {
                     Some(policy) if is_unconfirmed => (previous_lists, engine.set_unconfirmed_policy(policy)),
                     Some(policy) => (previous_lists, engine.set_policy(policy)),
                     None => (previous_lists, engine.withdraw_policy()),
@@ -282,6 +286,7 @@ async fn deliver_policies(
             });
             match set.await {
                 Ok(_before) => {
+                    delivered = policy;
                     acked_serial.send_replace(delivery_serial);
                     break;
                 }
@@ -297,7 +302,7 @@ async fn deliver_edges(workers: &NodeWorkers, worker: u16, policy: Option<&Polic
     let mut delivered: Option<Arc<Policy>> = None;
     loop {
         let current: Arc<Policy> = Arc::new(policy.at_time(clock.now()));
-        if !delivered.as_ref().is_some_and(|it| it.has_same_rules_in_force(&current)) {
+        if !delivered.as_ref().is_some_and(|it| it.has_same_active_rules(&current)) {
             let next: Arc<Policy> = current.clone();
             let switch = workers
                 .run_on_worker(worker, move |engine, now| engine.shard_state.switch_timed_rules(&next, now));

@@ -7,7 +7,7 @@ use tidegate_sync::agreed_time::{AgreedTime, LocalClocks};
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_util::{lock, unix_ms};
 
-/// Interval for checking whether a rule has come into force or gone out of force.
+/// Interval for checking whether a rule has become active or inactive.
 pub(crate) const EDGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) struct ScheduleClock(Mutex<AgreedTime>);

@@ -20,7 +20,7 @@ pub(super) fn stated_time_zone(vdom: Vdom<'_>) -> Option<(TimeZone, u32)> {
     Some((find_time_zone(name)?, global.line_of("timezone")))
 }
 
-/// Returns the times at which a policy is in force, and writes its schedules.
+/// Returns the times at which a policy is active, and writes its schedules.
 pub(super) fn read_timing(
     vdom: Vdom<'_>,
     policy: &ConfigEntry,

@@ -108,7 +108,7 @@ crate::table_keys! {
         "icmp_code": Integer(0, 0), Optional, format 2;
     }
 
-    /// A [schedule](../operating/schedules.md) is a named set of times at which rules are in force. It needs `weekly`,
+    /// A [schedule](../operating/schedules.md) is a named set of times at which rules are active. It needs `weekly`,
     /// `start` or `end`. A policy can have up to 1024 schedules.
     pub(crate) const SCHEDULE_KEYS {
         /// Name of the schedule.
@@ -192,8 +192,8 @@ crate::table_keys! {
         /// [NAT](../operating/nat.md). The rule does not match if the client connects directly to the
         /// server's real address.
         "translated": Boolean, Literal("false"), format 6;
-        /// The rule is in force only while one of these [schedules](#schedule) is open. At other times, it is skipped.
-        "schedule": Texts("up to 64 schedule names"), Implied("always in force"), format 12;
+        /// The rule is active only while one of these [schedules](#schedule) is open. At other times, it is skipped.
+        "schedule": Texts("up to 64 schedule names"), Implied("always active"), format 12;
         /// The rule is skipped from this time on.
         "expires": Text(r#"time with an offset, such as `"2027-03-15T18:00:00+01:00"`"#), Optional, format 12;
         /// The rule's sessions that [continue](../operating/schedules.md#running-connections) when its schedule closes

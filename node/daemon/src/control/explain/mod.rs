@@ -11,7 +11,7 @@
 //! | `balance` | The node that carries a host |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
-//! | `schedules` | Rules that are in force only at some times |
+//! | `schedules` | Rules that are active only at some times |
 //! | `recent_failures` | The workers' records of recently failed flows |
 //! | `host` | Explaining a single address instead of a flow |
 //! | `invalid_addresses` | Addresses that are invalid for transit traffic |

@@ -115,7 +115,7 @@ fn timing_details(file: &PolicyFile, timing: &RuleTiming, time: ScheduleTime) ->
             KeepSessions::None => "none",
         }
         .to_owned(),
-        in_force: time.map(|now| timing.is_in_force_at(&file.schedules, now)),
+        in_force: time.map(|now| timing.is_active_at(&file.schedules, now)),
         next_change: time.and_then(|now| timing.next_change(&file.schedules, now)).map(format_time),
     }
 }

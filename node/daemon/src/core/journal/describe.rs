@@ -171,8 +171,8 @@ impl From<JournalEvent> for EventInfo {
                     new_event(EventKind::Block, event_type, format!("{prefix} was {event_type}")),
                 )
             }
-            JournalEvent::RulesSwitched { text, is_in_force } => {
-                new_event(EventKind::Policy, if is_in_force { "rules_on" } else { "rules_off" }, text)
+            JournalEvent::RulesSwitched { text, is_active } => {
+                new_event(EventKind::Policy, if is_active { "rules_on" } else { "rules_off" }, text)
             }
             JournalEvent::ListEdited { text, cause: reason } => {
                 with_cause(reason, new_event(EventKind::List, "edited", text))

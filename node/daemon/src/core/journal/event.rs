@@ -98,8 +98,8 @@ pub(crate) enum JournalEvent {
         /// Time from when this node began to activate the committed policy until all workers had it.
         duration_ms: Option<u64>,
     },
-    /// Scheduled or expiring rules came into force, or went out of force.
-    RulesSwitched { text: String, is_in_force: bool },
+    /// Scheduled or expiring rules became active or inactive.
+    RulesSwitched { text: String, is_active: bool },
     /// A drill injected a fault into this node.
     FaultInjected {
         fault: NodeFault,
