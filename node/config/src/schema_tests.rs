@@ -34,6 +34,7 @@ zone = [{ name = "a", services = [{ service = "ssh", source = "any" }] }, { name
 address_set = [{ name = "a", prefixes = "10.0.0.0/8" }]
 address_list = [{ name = "b" }]
 application = [{ name = "a", term = [{ protocol = "tcp" }] }, { name = "b", protocol = "icmp" }]
+schedule = [{ name = "a", time_zone = "UTC", weekly = "mon 08:00-18:00" }]
 rule = [{ name = "a", from = "a", to = "a", source = "a", destination = "a", application = "a", action = "permit" }]
 [wireguard]
 group = 1
