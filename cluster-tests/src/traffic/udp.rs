@@ -5,6 +5,8 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use socket2::{Domain, Socket, Type};
+
 use super::{TrafficThreads, wildcard_address};
 use crate::LabError;
 use crate::sys::{Netns, pin_to_cpu};
@@ -86,9 +88,11 @@ fn probe_flow_batch(
 ) -> std::io::Result<()> {
     let mut sockets = Vec::with_capacity(ports.len());
     for port in ports {
-        let socket = UdpSocket::bind(wildcard_address(destination.ip(), *port))?;
-        socket.set_nonblocking(true)?;
-        sockets.push((*port, socket));
+        let socket = Socket::new(Domain::for_address(destination), Type::DGRAM.nonblocking(), None)?;
+        // A process that another thread has forked holds an earlier probe's socket until it calls `exec`.
+        socket.set_reuse_address(true)?;
+        socket.bind(&wildcard_address(destination.ip(), *port).into())?;
+        sockets.push((*port, UdpSocket::from(socket)));
     }
     for _ in 0..tries {
         for (port, socket) in sockets.iter().filter(|(port, _)| !answered.contains(port)) {

@@ -58,10 +58,10 @@ fn nfdump_reads_sessions_with_nat_endpoints() {
 
     let servers = [lab.server_v4(7), lab.server_v6(7)];
     let _echoes = servers.map(|echo| UdpEcho::start(&server, echo).unwrap());
-    for (echo, wildcard) in servers.into_iter().zip(["0.0.0.0", "::"]) {
+    for (echo, source) in servers.into_iter().zip(["10.81.1.10", "fd81:1::10"]) {
         // Warm up the neighbour entries and NAT ports, so that nothing below needs to be sent twice.
         assert_eq!(lab.count_answered_flows(echo, [3_999]), 1);
-        let client = lab.client().run(|| UdpSocket::bind((wildcard, 4_000))).unwrap().unwrap();
+        let client = lab.client().run(|| UdpSocket::bind((source, 4_000))).unwrap().unwrap();
         client.set_read_timeout(Some(10 * ATTEMPT_TIMEOUT)).unwrap();
         for _ in 0..3 {
             client.send_to(&[0; 100], echo).unwrap();
