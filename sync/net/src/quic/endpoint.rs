@@ -186,6 +186,7 @@ pub(crate) fn is_local_address(address: &SocketAddr) -> bool {
 /// A node's QUIC endpoints: one per listening address, and one per source address of outbound connections.
 pub(crate) struct QuicEndpoints {
     listening_endpoints: Vec<Endpoint>,
+    first_server_config: quinn::ServerConfig,
     /// These two use the wildcard address, so the kernel's routes select the source address.
     outbound_v4: Option<Endpoint>,
     outbound_v6: Option<Endpoint>,
@@ -218,6 +219,7 @@ impl QuicEndpoints {
         let (outbound_v4, outbound_v6) = outbound_endpoints(impairments);
         Ok(QuicEndpoints {
             listening_endpoints,
+            first_server_config: server.clone(),
             outbound_v4,
             outbound_v6,
             outbound_by_source: Mutex::default(),
@@ -229,8 +231,11 @@ impl QuicEndpoints {
         &self.listening_endpoints
     }
 
-    /// Replaces the server configuration for new handshakes. Existing connections are not affected.
-    pub(crate) fn set_server_config(&self, server: &quinn::ServerConfig) {
+    /// Replaces the TLS configuration for new handshakes. Existing connections are not affected.
+    pub(crate) fn set_server_config(&self, new: &quinn::ServerConfig) {
+        // Keep the key of the Retry tokens, or a client that has just got one would wait until it times out.
+        let mut server: quinn::ServerConfig = self.first_server_config.clone();
+        server.crypto = new.crypto.clone();
         for listener in &self.listening_endpoints {
             listener.set_server_config(Some(server.clone()));
         }
