@@ -369,6 +369,8 @@ impl Policy {
     }
 
     /// Returns the file indices of the rules that would decide the flow if they were active, in file order.
+    // Compiled in the caller's crate. A second copy of the matcher here would stop it from being inlined in `search`.
+    #[inline]
     pub fn skipped_rules(&self, flow: Flow<'_>) -> Vec<u32> {
         let Some(indexed) = self.with_zone_indices(flow) else { return Vec::new() };
         let (position, mut skipped) = (self.rule_matcher.prefix_position(flow.tuple), Vec::new());
