@@ -40,6 +40,12 @@ impl PacketContext {
         RouteKey::new(&tuple, Some(self.ingress_port))
     }
 
+    /// Returns the key for the route of the replies to a first packet, which arrive on `server_port`.
+    #[inline]
+    pub(super) fn reply_route_key(&self, server_port: Option<PortId>) -> RouteKey {
+        RouteKey::new(&self.tuple.reversed(), server_port)
+    }
+
     /// Returns the route that the packet takes if it is the first of its flow.
     #[inline]
     pub(super) fn best_route(&self, routes: &RouteSnapshot) -> RouteResolution {

@@ -339,7 +339,7 @@ pub(in crate::engine) fn pinhole_for_announcement(
     announcement_end_tcp_seq: u32,
     announcement: ParsedLine,
 ) -> Result<PinholeRecord, AlgRefusal> {
-    let (tuple, real) = (sessions.original_tuple(slot), nat.tuple_with_real_addresses(sessions, slot));
+    let (tuple, real) = (sessions.original_tuple(slot), nat.policy_tuple(sessions, slot));
     let speaker_addresses = if speaker == FtpSide::Client { [tuple.src; 2] } else { [tuple.dst, real.dst] };
     let ParsedLine::Announcement(endpoint) = announcement else { return Err(AlgRefusal::Malformed) };
     if endpoint.address.is_some_and(|address| !speaker_addresses.contains(&address)) {
@@ -394,8 +394,7 @@ pub(in crate::engine) fn rewrite_ftp_server_address(
     ctx: &PacketContext,
     slot: SlotId,
 ) {
-    let (public, real) =
-        (sessions.original_tuple(slot).dst, nat.tuple_with_real_addresses(sessions, slot).dst);
+    let (public, real) = (sessions.original_tuple(slot).dst, nat.policy_tuple(sessions, slot).dst);
     let L4::Tcp(segment) = &ctx.packet.l4_info else { return };
     if public == real || ctx.packet.fragmentation != Fragment::Unfragmented {
         return;

@@ -62,9 +62,7 @@ impl Forwarder {
         let is_affected = |slot, hot: &HotLine| {
             changed_addresses.contains(hot.low_addr)
                 || changed_addresses.contains(hot.high_addr)
-                || has_nat
-                    && changed_addresses
-                        .contains(state.nat.tuple_with_real_addresses(&state.sessions, slot).dst)
+                || has_nat && changed_addresses.contains(state.nat.policy_tuple(&state.sessions, slot).dst)
         };
         let step = state.sessions.sweep_slice_passing_slot_id(next_slot, slot_count, is_affected, &mut found);
         found.iter().for_each(|slot| state.mark_for_reevaluation(*slot));

@@ -11,12 +11,12 @@ use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
-use crate::engine::path::{PathRule, SessionRoute, UPLINK_LOST, route_key};
+use crate::engine::path::{PathRule, SessionRoute, UPLINK_LOST};
 use crate::engine::state::router::Arrival;
 use crate::engine::{Forwarder, LimitKind, NewFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, Packet, TcpHeaderFields, tcp_flags};
-use crate::route::{PortId, RouteResolution};
+use crate::route::{PortId, RouteKey, RouteResolution};
 use crate::session::record::local_flag;
 use crate::session::uplink::SessionUplink;
 use crate::session::{Direction, State};
@@ -172,10 +172,11 @@ impl Predictor<'_> {
                 if replies.resolution == UPLINK_LOST && zones == state.sessions.hot(slot).ingress_zones {
                     return Err(DropReason::UplinkLost);
                 }
+                let server_port: Option<PortId> = state.sessions.ingress_ports(slot)[Direction::Reply];
                 self.add_reply_uplink(
                     &replies,
-                    &state.nat.tuple_with_real_addresses(&state.sessions, slot),
-                    state.sessions.ingress_ports(slot)[Direction::Reply],
+                    &state.nat.policy_tuple(&state.sessions, slot),
+                    &state.nat.route_key(&state.sessions, slot, Direction::Reply, server_port),
                 );
             }
         }
@@ -195,17 +196,17 @@ impl Predictor<'_> {
             SessionUplink::Inbound { .. } => self.add_reply_uplink(
                 &paths.route_first_reply(ctx, self.received.dst, hop),
                 &ctx.tuple,
-                Some(hop.port),
+                &ctx.reply_route_key(Some(hop.port)),
             ),
         }
     }
 
-    fn add_reply_uplink(&mut self, route: &SessionRoute, real: &Tuple, server_port: Option<PortId>) {
+    fn add_reply_uplink(&mut self, route: &SessionRoute, real: &Tuple, key: &RouteKey) {
         match route.resolution {
             RouteResolution::Drop(DropReason::ZoneMismatch) => {
-                let (routes, key) = (&self.state.routes, route_key(real, Direction::Reply, server_port));
+                let routes = &self.state.routes;
                 self.add_uplink(
-                    routes.resolve_route(&key, routes.flow_hash(real)),
+                    routes.resolve_route(key, routes.flow_hash(real)),
                     UplinkRole::DroppedReplies,
                 );
             }

@@ -4,7 +4,6 @@ use crate::drops::DropReason;
 use crate::engine::alg::rewrite_ftp_server_address;
 use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
-use crate::engine::path::route_key;
 use crate::engine::state::router::Arrival;
 use crate::engine::state::track::TrackResult;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict, hot_flag};
@@ -164,8 +163,7 @@ impl Forwarder {
             }
             EgressError::Drop(reason @ DropReason::PolicyRevoked) => Verdict::Drop(reason),
             error => {
-                let real = state.nat.tuple_with_real_addresses(&state.sessions, slot);
-                let key = route_key(&real, direction, Some(ctx.ingress_port));
+                let key = state.nat.route_key(&state.sessions, slot, direction, Some(ctx.ingress_port));
                 self.transmitter().handle_egress_error(state, frame.data(), ctx, &key, error, now)
             }
         }

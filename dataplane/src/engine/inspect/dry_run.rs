@@ -81,7 +81,7 @@ impl Inspector<'_> {
                 .max_by_key(|(net, _)| net.prefix_len())?;
             candidate.zones().iter().find(|zone| zone.name == peer.zone).map(|zone| zone.id)
         };
-        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
+        let real = self.nat.policy_tuple(self.sessions, slot);
         let [from, to] = self.sessions.hot(slot).ingress_zones;
         let [new_from, new_to] = [new_zone(real.src).unwrap_or(from), new_zone(real.dst).unwrap_or(to)];
         // The two hosts move one after the other, in either order.

@@ -2,10 +2,10 @@
 
 use crate::addr::Addr;
 use crate::drops::DropReason;
-use crate::engine::path::{SessionRoute, route_key};
+use crate::engine::path::SessionRoute;
 use crate::engine::state::borrowers::Inspector;
 use crate::names::ZoneId;
-use crate::route::{RouteResolution, RouteScope};
+use crate::route::{RouteKey, RouteResolution, RouteScope};
 use crate::session::Direction;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -40,16 +40,14 @@ impl Inspector<'_> {
             if !hot.in_use() || self.sessions.is_expired(slot, now) {
                 continue;
             }
-            let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
-            for (direction, tuple) in [(Direction::Original, real), (Direction::Reply, real.reversed())] {
+            for direction in Direction::BOTH {
+                let key: RouteKey = self.nat.route_key(self.sessions, slot, direction, None);
                 let zone: ZoneId = hot.ingress_zones[direction.opposite()];
-                if !tuple.dst.is_multicast() && self.is_route_missing(slot, direction, zone, tuple.dst) {
+                if !key.dst.is_multicast() && self.is_route_missing(slot, direction, zone, &key) {
                     let affected_sessions = u64::from(!self.ownership().is_local_owner(slot));
                     match missing.iter_mut().find(|entry| entry.zone == zone) {
                         Some(entry) => entry.affected_sessions += affected_sessions,
-                        None => {
-                            missing.push(MissingRoute { zone, affected_sessions, example_host: tuple.dst })
-                        }
+                        None => missing.push(MissingRoute { zone, affected_sessions, example_host: key.dst }),
                     }
                 }
             }
@@ -57,10 +55,10 @@ impl Inspector<'_> {
         (missing, next)
     }
 
-    /// Returns true if the session's route to `dst` is missing, does not lead into `zone`, or does not lead
+    /// Returns true if the session's route for `key` is missing, does not lead into `zone`, or does not lead
     /// to the session's uplink. Ignores an interface that is down, which is a separate fault, and a zone without
     /// interfaces, which may be a tunnel zone.
-    fn is_route_missing(&self, slot: SlotId, direction: Direction, zone: ZoneId, dst: Addr) -> bool {
+    fn is_route_missing(&self, slot: SlotId, direction: Direction, zone: ZoneId, key: &RouteKey) -> bool {
         if !self.routes.ports().any(|port| port.zone == Some(zone)) {
             return false;
         }
@@ -69,22 +67,21 @@ impl Inspector<'_> {
         if scope == RouteScope::Unknown && self.router().may_change_zones() {
             return false;
         }
-        if scope == RouteScope::Default && self.is_misrouted_attempt(slot, direction) {
+        if scope == RouteScope::Default && self.is_misrouted_attempt(slot, direction, key) {
             return false;
         }
         let route: SessionRoute = self.router().current_route(slot, direction);
         match route.resolution {
             // A better route has replaced the session's own.
             RouteResolution::Drop(DropReason::ZoneMismatch) if route.new_zone.is_some() => {
-                let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
-                let is_in_zone = |port| self.routes.host_zone_by_port_id(port, dst) == Some(zone);
+                let is_in_zone = |port| self.routes.host_zone_by_port_id(port, key.dst) == Some(zone);
                 !self
                     .routes
-                    .offered_hops(&route_key(&real, direction, None))
+                    .offered_hops(key)
                     .is_ok_and(|hops| hops.all().filter_map(|hop| hop.port).any(is_in_zone))
             }
             RouteResolution::Routed { port, egress, .. } => {
-                let port_zone = self.routes.host_zone_by_port_id(port, dst);
+                let port_zone = self.routes.host_zone_by_port_id(port, key.dst);
                 let egress_zone = egress
                     .and_then(|id| self.routes.resolve_egress(id))
                     .map_or(port_zone, |egress| egress.zone);
@@ -96,11 +93,10 @@ impl Inspector<'_> {
 
     /// Returns true if a session on a default route has had no reply, and this node has a usable specific route for it.
     /// The node that created the session then lacks a route, and this one does not.
-    fn is_misrouted_attempt(&self, slot: SlotId, direction: Direction) -> bool {
-        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
+    fn is_misrouted_attempt(&self, slot: SlotId, direction: Direction, key: &RouteKey) -> bool {
         direction == Direction::Original
             && self.sessions.cold_lines(slot).tracking_by_direction[Direction::Reply].tcp_tracking_flags == 0
-            && self.routes.offered_hops(&route_key(&real, direction, None)).is_ok_and(|hops| {
+            && self.routes.offered_hops(key).is_ok_and(|hops| {
                 !hops.is_default && hops.best.iter().any(|hop| self.routes.usable_port(hop).is_some())
             })
     }

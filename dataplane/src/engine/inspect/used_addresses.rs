@@ -24,7 +24,7 @@ impl Inspector<'_> {
             if !hot.in_use() {
                 continue;
             }
-            let real_destination: Addr = self.nat.tuple_with_real_addresses(self.sessions, slot).dst;
+            let real_destination: Addr = self.nat.policy_tuple(self.sessions, slot).dst;
             for address in [hot.low_addr, hot.high_addr, real_destination] {
                 if addresses.contains(address) {
                     used.insert(address.to_ip());

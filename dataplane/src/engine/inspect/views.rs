@@ -289,10 +289,7 @@ impl Inspector<'_> {
         let ingress_ports = self.sessions.ingress_ports(slot);
         let (peer_packets, peer_bytes) = self.replication.peer_packets_and_bytes(slot);
         let is_tcp = hot.protocol == proto::TCP;
-        let (nat_tuple, real) = (
-            self.nat.nat_tuple(self.sessions, slot),
-            self.nat.tuple_with_real_addresses(self.sessions, slot),
-        );
+        let nat_tuple: Option<Tuple> = self.nat.nat_tuple(self.sessions, slot);
         let routes: [RouteResolution; 2] =
             Direction::BOTH.map(|dir| self.router().current_route(slot, dir).resolution);
         let lost_direction: Option<Direction> =
@@ -303,7 +300,7 @@ impl Inspector<'_> {
             SessionUplink::Inbound { .. } => Some(Direction::Reply),
         };
         let direction_view = |dir: Direction| {
-            let tuple = if dir == Direction::Original { real } else { real.reversed() };
+            let receiver: Addr = self.nat.route_key(self.sessions, slot, dir, None).dst;
             SessionDirectionSnapshot {
                 tuple: if dir == Direction::Original {
                     original
@@ -312,12 +309,12 @@ impl Inspector<'_> {
                 },
                 zone: hot.ingress_zones[dir],
                 ingress: ingress_ports[dir],
-                egress: self.egress_port(slot, dir, tuple),
+                egress: self.egress_port(slot, dir),
                 gateway: match routes[dir] {
                     RouteResolution::Routed { port, next_hop, .. }
-                        if port != TUNNEL_PORT && !tuple.dst.is_multicast() =>
+                        if port != TUNNEL_PORT && !receiver.is_multicast() =>
                     {
-                        Some(next_hop).filter(|next_hop| *next_hop != tuple.dst)
+                        Some(next_hop).filter(|next_hop| *next_hop != receiver)
                     }
                     _ => None,
                 },
@@ -352,17 +349,16 @@ impl Inspector<'_> {
     /// direction.
     pub(super) fn session_interfaces(&self, slot: SlotId) -> [Option<PortId>; 4] {
         let [original_ingress, reply_ingress] = self.sessions.ingress_ports(slot);
-        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
         [
             original_ingress,
             reply_ingress,
-            self.egress_port(slot, Direction::Original, real),
-            self.egress_port(slot, Direction::Reply, real.reversed()),
+            self.egress_port(slot, Direction::Original),
+            self.egress_port(slot, Direction::Reply),
         ]
     }
 
-    fn egress_port(&self, slot: SlotId, direction: Direction, tuple: Tuple) -> Option<PortId> {
-        if tuple.dst.is_multicast() {
+    fn egress_port(&self, slot: SlotId, direction: Direction) -> Option<PortId> {
+        if self.nat.route_key(self.sessions, slot, direction, None).dst.is_multicast() {
             return self.evaluator().current_leaf_ports(slot).and_then(|ports| ports.iter().next());
         }
         if let Some(egress) = self.router().cached_egress(slot, direction) {

@@ -42,7 +42,7 @@ use crate::nat::{ReplyIndex, ReplyIndexPosition, SessionLocation};
 use crate::nat_pings::NatPingTable;
 use crate::packet::rewrite::NatRewrite;
 use crate::port_blocks::PortBlocks;
-use crate::route::RouteSnapshot;
+use crate::route::{PortId, RouteKey, RouteSnapshot};
 use crate::session::Direction;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::{SessionId, cold_flag};
@@ -405,15 +405,27 @@ impl NatState {
         self.dnat_destination(routes, from, &tuple).map_or(tuple, |real| real.tuple)
     }
 
-    /// Returns the tuple of the original direction with the real addresses of both hosts. Rules and route
-    /// lookups use this tuple.
+    /// Returns the tuple that rules, lists and limits see: the original direction, with the real addresses of both hosts.
     #[inline]
-    pub(in crate::engine) fn tuple_with_real_addresses(&self, sessions: &Sessions, slot: SlotId) -> Tuple {
+    pub(in crate::engine) fn policy_tuple(&self, sessions: &Sessions, slot: SlotId) -> Tuple {
         let original = sessions.original_tuple(slot);
         match self.nat_tuple(sessions, slot) {
             Some(Tuple { dst, dst_port, .. }) => Tuple { dst, dst_port, ..original },
             None => original,
         }
+    }
+
+    /// Returns the key by which the packets are routed that the session receives in `direction` on `ingress_port`.
+    #[inline]
+    pub(in crate::engine) fn route_key(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+        ingress_port: Option<PortId>,
+    ) -> RouteKey {
+        let real: Tuple = self.policy_tuple(sessions, slot);
+        RouteKey::new(&if direction == Direction::Original { real } else { real.reversed() }, ingress_port)
     }
 
     /// Returns the addresses and ports to write into a packet in `direction`, or `None` if the session is not

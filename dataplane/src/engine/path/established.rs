@@ -1,7 +1,7 @@
 //! The path of each direction of a live session.
 
 use super::flow::Flow;
-use super::{PathRule, PathSelector, Permission, SessionRoute, port_tag, route_key};
+use super::{PathRule, PathSelector, Permission, SessionRoute, port_tag};
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
@@ -24,10 +24,10 @@ impl PathSelector<'_> {
         ingress_port: Option<PortId>,
         permission: &dyn Fn(ZoneId) -> Permission,
     ) -> SessionRoute {
-        let real: Tuple = self.nat.tuple_with_real_addresses(sessions, slot);
+        let real: Tuple = self.nat.policy_tuple(sessions, slot);
         let flow = Flow {
             direction,
-            key: route_key(&real, direction, ingress_port),
+            key: self.nat.route_key(sessions, slot, direction, ingress_port),
             hash: self.routes.flow_hash(&real),
             egress_zone: sessions.hot(slot).ingress_zones[direction.opposite()],
             public_source: self.nat.public_source(sessions, slot, direction),
@@ -52,7 +52,7 @@ impl PathSelector<'_> {
 
     /// Returns the tuples of the packets that a session receives in `direction`.
     fn packet_tuples(&self, sessions: &Sessions, slot: SlotId, direction: Direction) -> PacketTuples {
-        let real: Tuple = self.nat.tuple_with_real_addresses(sessions, slot);
+        let real: Tuple = self.nat.policy_tuple(sessions, slot);
         PacketTuples {
             received: self.nat.sent_tuple(sessions, slot, direction.opposite()).reversed(),
             real: if direction == Direction::Original { real } else { real.reversed() },
@@ -71,8 +71,7 @@ impl PathSelector<'_> {
     ) -> Option<SessionPath> {
         let path: SessionPath = sessions.uplink_entry(slot).path();
         let SessionUplink::Inbound { public_prefix, .. } = path.uplink else { return None };
-        let key: RouteKey =
-            route_key(&ctx.tuple, Direction::Reply, sessions.ingress_ports(slot)[Direction::Reply]);
+        let key: RouteKey = ctx.reply_route_key(sessions.ingress_ports(slot)[Direction::Reply]);
         let is_from_provider = || {
             let is_scope_kept = |hops: OfferedHops<'_>| {
                 path.scopes[0] == RouteScope::Unknown

@@ -1,7 +1,7 @@
 //! The paths of packets that have no session: the first packet of a flow, and the VPN gateway's own packets.
 
 use super::flow::Flow;
-use super::{PathSelector, Permission, SessionRoute, port_tag, route_key};
+use super::{PathSelector, Permission, SessionRoute, port_tag};
 use crate::addr::{Addr, proto};
 use crate::engine::packet_context::PacketContext;
 use crate::names::ZoneId;
@@ -44,7 +44,11 @@ impl PathSelector<'_> {
         hop: &FirstHop,
     ) -> bool {
         ctx.is_dnat_or_prefix_translated()
-            && self.routes.is_reply_via_forbidden(&reply_key(ctx, hop), addressed, ctx.ingress_port)
+            && self.routes.is_reply_via_forbidden(
+                &ctx.reply_route_key(Some(hop.port)),
+                addressed,
+                ctx.ingress_port,
+            )
     }
 
     /// Returns the path with which the flow's session starts.
@@ -66,7 +70,7 @@ impl PathSelector<'_> {
             }
         };
         // A forged source has no scope, so the replies never follow it into its real zone.
-        let scopes = [self.routes.scope_in_zone(&reply_key(ctx, hop), ctx.zone), hop.scope];
+        let scopes = [self.routes.scope_in_zone(&ctx.reply_route_key(Some(hop.port)), ctx.zone), hop.scope];
         SessionPath { uplink, scopes, moves: 0 }
     }
 
@@ -79,7 +83,7 @@ impl PathSelector<'_> {
     ) -> SessionRoute {
         self.route_flow(&Flow {
             direction: Direction::Reply,
-            key: reply_key(ctx, hop),
+            key: ctx.reply_route_key(Some(hop.port)),
             hash: self.routes.flow_hash(&ctx.tuple),
             egress_zone: ctx.zone,
             public_source: Some(addressed),
@@ -142,8 +146,4 @@ impl PathSelector<'_> {
         let hop = self.routes.provider_hop(key, key.src, |port| self.is_address_on_port(port.id, key.src));
         hop.map_or(ordinary, |hop| self.routes.resolve_hop(hop, key.dst))
     }
-}
-
-fn reply_key(ctx: &PacketContext, hop: &FirstHop) -> RouteKey {
-    route_key(&ctx.tuple, Direction::Reply, Some(hop.port))
 }

@@ -23,13 +23,11 @@ pub(in crate::engine) mod stall;
 
 pub(in crate::engine) use first_packet::FirstHop;
 
-use crate::addr::Tuple;
 use crate::drops::DropReason;
 use crate::engine::nat::NatState;
 use crate::group::VirtualAddresses;
 use crate::names::ZoneId;
-use crate::route::{NextHop, PortId, PortInfo, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT};
-use crate::session::Direction;
+use crate::route::{NextHop, PortId, PortInfo, RouteResolution, RouteSnapshot, TUNNEL_PORT};
 use crate::session::uplink::{SessionPath, UplinkTag};
 use tidegate_rules::Uplink;
 
@@ -108,16 +106,6 @@ impl PathSelector<'_> {
         let port: &PortInfo = self.routes.usable_port(hop).filter(|port| port.id != TUNNEL_PORT)?;
         Some([port_tag(port), UplinkTag::of_address(hop.gateway?)])
     }
-}
-
-/// Returns the route lookup key for one direction of a session whose hosts have the addresses in `real`.
-#[inline]
-pub(in crate::engine) fn route_key(
-    real: &Tuple,
-    direction: Direction,
-    ingress_port: Option<PortId>,
-) -> RouteKey {
-    RouteKey::new(&if direction == Direction::Original { *real } else { real.reversed() }, ingress_port)
 }
 
 /// Returns the tag of an interface. The tunnel interface is no uplink, so it has none.

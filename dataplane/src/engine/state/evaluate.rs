@@ -76,7 +76,7 @@ impl Evaluator<'_> {
     /// Like `policy_input`, but for the session's flow between `zones`.
     #[inline]
     pub(in crate::engine) fn policy_input_in_zones(&self, slot: SlotId, zones: [ZoneId; 2]) -> PolicyInput {
-        let tuple: Tuple = self.nat.tuple_with_real_addresses(self.sessions, slot);
+        let tuple: Tuple = self.nat.policy_tuple(self.sessions, slot);
         let rule: RuleId = self.sessions.cold_lines(slot).rule;
         match self.alg.parent_of(slot) {
             None => PolicyInput {
@@ -136,7 +136,7 @@ impl Evaluator<'_> {
     /// Returns the decision that would permit a reply of this session on a node that does not have the session.
     pub(in crate::engine) fn permission_for_reply_as_new_flow(&self, slot: SlotId) -> Option<PolicyDecision> {
         let [client_zone, server_zone] = self.sessions.hot(slot).ingress_zones;
-        let real: Tuple = self.nat.tuple_with_real_addresses(self.sessions, slot).reversed();
+        let real: Tuple = self.nat.policy_tuple(self.sessions, slot).reversed();
         let received: Tuple = self.nat.sent_tuple(self.sessions, slot, Direction::Original).reversed();
         // Static NAT and prefix translation need no session, but source NAT does.
         if real.dst.is_v4() && self.nat.tuple_after_dnat(self.routes, server_zone, received) != real {
@@ -322,8 +322,7 @@ impl ShardState {
     /// Records the matching rule, the application and the active policy revision in the session.
     pub(in crate::engine) fn record_policy_decision(&mut self, slot: SlotId, decision: &PolicyDecision) {
         let revision = self.evaluator().policy_revision();
-        let is_to_peer: bool =
-            self.is_connection_to_peer(&self.nat.tuple_with_real_addresses(&self.sessions, slot));
+        let is_to_peer: bool = self.is_connection_to_peer(&self.nat.policy_tuple(&self.sessions, slot));
         let cold = self.sessions.cold_mut(slot);
         cold.rule = decision.rule.unwrap_or_default();
         cold.application = decision.application;

@@ -99,7 +99,7 @@ impl<'a> LimitCheck<'a> {
         let limit = flow.decision.limit?;
         self.limits.handshakes().list_for(flow.tuple.dst).take(LIMIT_CANDIDATES_MAX).find(|slot| {
             self.limits.is_counted_for(self.sessions.cold_lines(*slot), limit)
-                && self.nat.tuple_with_real_addresses(self.sessions, *slot).dst == flow.tuple.dst
+                && self.nat.policy_tuple(self.sessions, *slot).dst == flow.tuple.dst
         })
     }
 
@@ -124,7 +124,7 @@ impl<'a> LimitCheck<'a> {
     /// it in its list, returns the oldest of those instead, which bounds the search.
     pub(super) fn oldest_handshake_to(&self, destination: Addr) -> Option<SlotId> {
         for (skipped, slot) in self.limits.handshakes().list_for(destination).enumerate() {
-            if self.nat.tuple_with_real_addresses(self.sessions, slot).dst == destination {
+            if self.nat.policy_tuple(self.sessions, slot).dst == destination {
                 return Some(slot);
             }
             if skipped == OTHER_DESTINATIONS_SKIPPED_MAX {

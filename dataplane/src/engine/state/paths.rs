@@ -21,7 +21,7 @@ impl PathFollower<'_> {
     /// Makes later changes of the routes to the session's hosts count as related.
     #[inline]
     pub(in crate::engine) fn watch_routes_of(&mut self, slot: SlotId) {
-        let real = self.nat.tuple_with_real_addresses(self.sessions, slot);
+        let real = self.nat.policy_tuple(self.sessions, slot);
         self.routing.usage.add_host(real.src);
         self.routing.usage.add_host(real.dst);
     }

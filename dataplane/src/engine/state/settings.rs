@@ -310,7 +310,7 @@ impl SessionSettings<'_> {
 /// Returns a function that looks up the session's destination address after destination NAT.
 #[inline]
 fn real_destination_of(nat: &NatState, slot: SlotId) -> impl Fn(&Sessions) -> Addr {
-    move |sessions: &Sessions| nat.tuple_with_real_addresses(sessions, slot).dst
+    move |sessions: &Sessions| nat.policy_tuple(sessions, slot).dst
 }
 
 pub(super) fn is_icmp(protocol: u8) -> bool {
