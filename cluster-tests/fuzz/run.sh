@@ -8,7 +8,7 @@ seconds=${1:-60}
 [ $# -eq 0 ] || shift
 wanted=" $* "
 # Each entry has the form NAME:PERCENT-OF-SECONDS:MAX-INPUT-BYTES.
-targets="packet_parse:100:1600 fragments:50:1400 tcp_track:100:1600 replication_receive:50:1400"
+targets="packet_parse:100:1600 nat64:50:1600 fragments:50:1400 tcp_track:100:1600 replication_receive:50:1400"
 here=$(cd "$(dirname "$0")" && pwd)
 bin=$("$here/build.sh")
 work=$here/../../target/fuzz
@@ -19,6 +19,7 @@ fuzz() {
     mkdir -p "$work/corpus/$name"
     seeds=
     if [ -d "$here/corpus/$name" ]; then seeds=$here/corpus/$name; fi
+    if [ "$name" = nat64 ]; then seeds=$here/corpus/packet_parse; fi
     echo "fuzz: $name for $time s"
     if ! "$bin/$name" -max_total_time="$time" -max_len="$max_len" -timeout=5 -print_final_stats=1 \
         -artifact_prefix="$work/artifacts/$name-" \

@@ -256,6 +256,11 @@ drop_reasons! {
     NatNoPorts = "nat_no_ports"
         => "Give the host its own public address with `[[static_nat]]`. If the remote side has a route \
             back to the host, you can instead exempt the traffic from NAT with `address = \"keep\"`.",
+    /// The packet has an address in a NAT64 prefix, but NAT64 does not translate it: no `[[nat64]]` entry matches, the
+    /// IPv4 address is reserved or belongs to a node, the source is in the prefix, or the kind of packet is not supported.
+    Nat64Refused = "nat64_refused"
+        => "`tidegate explain` gives the reason. See \
+            [what does not work](../operating/ipv6-only.md#what-does-not-work).",
     /// The packet is for a public NAT address but matches no session, or the packet belongs to a session but
     /// does not match that session's NAT mapping.
     NatMismatch = "nat_mismatch"

@@ -14,9 +14,9 @@ mod sharing;
 pub use sharing::{HostSharing, SharedHosts, SharingNodes};
 
 use crate::addr::{Addr, Mac};
+use crate::packet::build::HostSettings;
 use crate::route::PortId;
 use crate::time::Now;
-use ipnet::Ipv6Net;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::OnceLock;
@@ -50,11 +50,7 @@ pub struct RouterAdvertConfig {
     pub port: PortId,
     /// The link-local source address of the advertisements.
     pub link_local_source: Addr,
-    /// Prefixes that hosts may use for address autoconfiguration.
-    pub prefixes: Vec<Ipv6Net>,
-    /// Prefixes recently removed from the interface. They are advertised as deprecated, so that hosts do not
-    /// use them for new connections.
-    pub deprecated_prefixes: Vec<Ipv6Net>,
+    pub settings: HostSettings,
 }
 
 /// The active policy's virtual addresses on this node's interfaces. Immutable: an update replaces the entire
@@ -429,8 +425,7 @@ mod tests {
                 group,
                 port: PortId(0),
                 link_local_source,
-                prefixes: Vec::new(),
-                deprecated_prefixes: Vec::new(),
+                settings: HostSettings::default(),
             }],
         };
         let destinations = |port| {

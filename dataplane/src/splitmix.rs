@@ -3,6 +3,8 @@
 //! Nodes compare values that are derived from it, such as session owners and verification digests, so its
 //! results must be the same on every node and in every version.
 
+use crate::addr::Addr;
+
 /// The amount by which the state of a SplitMix64 generator advances for each output.
 pub const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -18,6 +20,12 @@ pub const fn finalize(mut x: u64) -> u64 {
 #[inline]
 pub const fn next_output(state: u64) -> u64 {
     finalize(state.wrapping_add(GOLDEN_GAMMA))
+}
+
+/// Reduces an address to 64 bits. Different IPv4 addresses give different results.
+#[inline]
+pub const fn fold_address(address: Addr) -> u64 {
+    ((address.0 >> 64) as u64).wrapping_mul(GOLDEN_GAMMA) ^ address.0 as u64
 }
 
 #[cfg(test)]

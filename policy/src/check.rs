@@ -5,12 +5,12 @@ use crate::parse::keys::POLICY_KEYS;
 use crate::parse::objects::{IndexByName, PREFIXES_PER_POLICY_MAX};
 use crate::parse::rules::PolicyObjects;
 use crate::parse::{
-    aging, destination_nat, gateway, groups, inline_applications, limits, lists, log, nat, objects,
+    aging, destination_nat, gateway, groups, inline_applications, limits, lists, log, nat, nat64, objects,
     replication, rules, schedules, services, tcp, timeouts, uplinks, virtual_services, wireguard,
 };
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
-use crate::{origin, port_references, secrets, toml_repair, warnings};
+use crate::{nat64_rules, origin, port_references, secrets, toml_repair, warnings};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use toml::de::DeTable;
 pub const FILE_BYTES_MAX: usize = 64 << 20;
 
 /// Arrays of tables, which are written `[[name]]`.
-const ARRAY_OF_TABLES_KEYS: [&str; 21] = [
+const ARRAY_OF_TABLES_KEYS: [&str; 22] = [
     "virtual_service",
     "uplink",
     "session_ttl.port",
@@ -33,6 +33,7 @@ const ARRAY_OF_TABLES_KEYS: [&str; 21] = [
     "group.monitors",
     "nat_pool",
     "source_nat",
+    "nat64",
     "destination_nat",
     "static_nat",
     "auth_group",
@@ -169,6 +170,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let root = TomlSection::open(document, 0, "the policy file".into(), POLICY_KEYS, r);
     let (mut zones, mut sets, mut apps) = (IndexByName::new(), IndexByName::new(), IndexByName::new());
     let mut remaining_prefix_budget = PREFIXES_PER_POLICY_MAX + 1;
+    let nat64_entries = nat64::open_entries(&root, r);
     let timeouts = timeouts::parse_timeouts(&root, r);
     let tcp = tcp::parse_tcp(&root, r);
     let mss = tcp::parse_mss(&root, r);
@@ -213,8 +215,11 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let client_prefixes: Vec<_> =
         pools.chain(wireguard.iter().flat_map(|it| it.tunnel_routed_prefixes())).collect();
     let gateway_binding = GatewayListenConfig::from_settings(gateway.as_ref(), wireguard.as_ref());
-    let (nat_pools, source_nat, source_nat_offsets) =
-        nat::parse_source_nat(&root, &mut objects, &groups, &client_prefixes, r);
+    let mut public_addresses = nat::PublicAddresses::parse(&root, &groups, &client_prefixes, r);
+    let (source_nat, source_nat_offsets) =
+        nat::parse_source_nat(&root, &mut objects, &mut public_addresses, r);
+    let nat64 = nat64::parse_entries(nat64_entries, &mut objects, &mut public_addresses, r);
+    let nat_pools = public_addresses.into_pools(r);
     let (static_nat, prefix_nat) = destination_nat::parse_static_nat(&root, &objects, &nat_pools, &groups, r);
     let destination_nat =
         destination_nat::parse_destination_nat(&root, &mut objects, &groups, gateway_binding, r);
@@ -233,6 +238,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         virtual_services: Arc::default(),
         nat_pools,
         source_nat,
+        nat64,
         destination_nat,
         static_nat,
         prefix_nat,
@@ -256,6 +262,8 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     services::check_source_prefix_limit(&file, r);
     if !r.has_errors() {
         nat::check_source_nat(&file, &source_nat_offsets, r);
+        nat64::check_entries(&file, r);
+        nat64_rules::check_rules(&file, r);
         crate::parse::balance::check_balance(&root, &file, r);
     }
     file

@@ -205,8 +205,8 @@ pub fn looks_like_address(text: &str) -> bool {
         || text.parse::<IpAddr>().is_ok()
 }
 
-/// Parses an IPv4 or IPv6 address or prefix. Reports an error for host bits, leading zeros or an IPv4-mapped
-/// IPv6 address, and a warning for the unspecified address.
+/// Parses an IPv4 or IPv6 address or prefix. Reports an error for host bits, leading zeros or an IPv4 address
+/// that is written as IPv6, and a warning for the unspecified address.
 pub fn parse_prefix(text: &str, at: usize, r: &mut DiagnosticCollector<'_>) -> Option<IpNet> {
     let parsed = match text.parse::<IpAddr>() {
         Ok(address) => Some(IpNet::from(address)),
@@ -242,5 +242,26 @@ pub fn parse_prefix(text: &str, at: usize, r: &mut DiagnosticCollector<'_>) -> O
         r.error(at, format!("{} has host bits set", quote_for_message(text)), help);
         return None;
     }
-    Some(prefix)
+    refuse_inside_nat64_prefix(prefix, at, r)
+}
+
+/// Returns `net`, or reports an error if it is a part of a NAT64 prefix. The policy knows such hosts only by their
+/// IPv4 addresses.
+pub(crate) fn refuse_inside_nat64_prefix(
+    net: IpNet,
+    at: usize,
+    r: &mut DiagnosticCollector<'_>,
+) -> Option<IpNet> {
+    let inside = r.nat64_prefixes.iter().find_map(|prefix| Some((*prefix, prefix.embedded_net(net)?)));
+    let Some((prefix, v4)) = inside.filter(|(_, v4)| v4.prefix_len() > 0) else { return Some(net) };
+    let [net, v4] = [net, v4].map(|it| match it.prefix_len() == it.max_prefix_len() {
+        true => it.addr().to_string(),
+        false => it.to_string(),
+    });
+    r.error(
+        at,
+        format!("{net} is inside the NAT64 prefix {prefix}, where it stands for {v4}"),
+        format!("write the IPv4 address: {v4}"),
+    );
+    None
 }

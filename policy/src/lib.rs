@@ -16,7 +16,7 @@
 //! | `credentials`, `revocation` | Certificates and password hashes, certificate revocation lists |
 //! | `prefix_index` | Overlap and containment queries on IPv4 prefixes |
 //! | `parse` | One module for each policy table |
-//! | `shadow`, `warnings` | Rules that never match, overlaps, unused names |
+//! | `shadow`, `warnings`, `nat64_rules` | Rules that never match, overlaps, unused names, widened rules |
 //! | [`secrets`] | Redaction of passwords and keys |
 //! | `port_references` | Group interfaces and peer prefixes, which only the nodes can validate |
 //! | [`peer_tables`] | WireGuard peers that a new policy would remove, and carrying them over |
@@ -33,6 +33,7 @@ mod fields;
 pub mod keys;
 pub mod location;
 pub mod lost_update;
+mod nat64_rules;
 pub mod origin;
 mod parse;
 mod peer_range;

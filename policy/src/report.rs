@@ -3,7 +3,8 @@
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::location::LineStarts;
 use crate::toml_repair::{RepairedText, SyntaxError};
-use tidegate_rules::KeyRequiringClusterFormat;
+use std::collections::BTreeSet;
+use tidegate_rules::{KeyRequiringClusterFormat, Nat64Prefix};
 use toml::de::DeValue;
 
 /// Maximum number of errors kept, and separately of warnings. One further diagnostic states how many were
@@ -41,6 +42,8 @@ pub struct DiagnosticCollector<'a> {
     pub(super) is_policy_committed: bool,
     /// The current time, if the caller supplied it. Expiry checks are skipped without it.
     pub(super) now_unix_s: Option<i64>,
+    /// The policy's NAT64 prefixes. No other key may have an address inside them.
+    pub(super) nat64_prefixes: BTreeSet<Nat64Prefix>,
     /// Top-level keys that were found inside a table.
     pub(super) misplaced_keys: Vec<String>,
     /// Returns true if the key and value would be valid at the top level, above the first table. The default
@@ -60,6 +63,7 @@ impl<'a> DiagnosticCollector<'a> {
             is_fully_parsed: true,
             is_policy_committed: false,
             now_unix_s: None,
+            nat64_prefixes: BTreeSet::new(),
             misplaced_keys: Vec::new(),
             is_valid_at_top_level: |_, _| false,
         }

@@ -262,7 +262,8 @@ fn warn_unused_objects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
     for set in &file.auth_target_address_set_indices {
         used_sets[*set as usize] = true;
     }
-    let nat_addresses = file.source_nat.iter().flat_map(|nat| nat.source.iter().chain(&nat.destination));
+    let nat_addresses =
+        file.source_translations().flat_map(|(_, nat)| nat.source.iter().chain(&nat.destination));
     let nat_addresses =
         nat_addresses.chain(file.destination_nat.iter().flat_map(|nat| &nat.source_addresses));
     let rule_addresses = file.rules.iter().flat_map(|rule| rule.source.iter().chain(&rule.destination));

@@ -39,6 +39,12 @@ impl Addr {
         self.is_v4().then_some((self.0 as u32).to_be_bytes())
     }
 
+    /// Returns the IPv4 address in the last 32 bits, where a /96 NAT64 prefix has it (RFC 6052 section 2.2).
+    #[inline]
+    pub fn embedded_v4(self) -> Addr {
+        Addr::from_v4((self.0 as u32).to_be_bytes())
+    }
+
     /// Returns true for a multicast address of either family (RFC 5771, RFC 4291 section 2.7).
     #[inline]
     pub fn is_multicast(self) -> bool {
@@ -133,6 +139,12 @@ pub mod proto {
     pub const ESP: u8 = 50;
     pub const ICMPV6: u8 = 58;
     pub const SCTP: u8 = 132;
+
+    /// Returns the number that a protocol has after translation to IPv4.
+    #[inline]
+    pub fn in_ipv4(protocol: u8) -> u8 {
+        if protocol == ICMPV6 { ICMP } else { protocol }
+    }
 }
 
 /// ICMP and ICMPv6 queries whose replies are matched by identifier, as (protocol, request type, reply type).
@@ -187,6 +199,25 @@ impl Tuple {
     #[inline]
     pub fn reversed(self) -> Self {
         Tuple { src: self.dst, dst: self.src, src_port: self.dst_port, dst_port: self.src_port, ..self }
+    }
+
+    /// Returns true for the tuple by which a NAT64 flow is judged: from its IPv6 client to its IPv4 server. No
+    /// packet has such a tuple.
+    #[inline]
+    pub fn is_nat64(&self) -> bool {
+        self.dst.is_v4() && !self.src.is_v4()
+    }
+
+    /// Converts the tuple of a packet to a NAT64 prefix into the one that is judged, before destination NAT.
+    #[inline]
+    pub fn with_embedded_destination(self) -> Tuple {
+        Tuple { dst: self.dst.embedded_v4(), protocol: proto::in_ipv4(self.protocol), ..self }
+    }
+
+    /// Returns true if destination NAT has made this tuple from `received`. NAT64 alone is no destination NAT.
+    #[inline]
+    pub fn is_dnat_of(&self, received: &Tuple) -> bool {
+        *self != if self.is_nat64() { received.with_embedded_destination() } else { *received }
     }
 
     /// Returns the direction-independent key, and true if this tuple goes from the key's low endpoint to its

@@ -59,6 +59,24 @@ pub struct Flow<'a> {
     pub tuple: &'a Tuple,
     /// True if the destination in `tuple` is the result of translating a public address.
     pub is_dnat: bool,
+    /// For a NAT64 flow, the IPv6 address to which its client has sent. Blocks and the destinations of deny and
+    /// reject rules apply to it, as well as to the server. It is ignored for any other flow.
+    pub addressed: &'a Addr,
+}
+
+impl<'a> Flow<'a> {
+    /// Describes a flow of which only the real addresses are known.
+    #[inline]
+    pub fn new(zones: [ZoneId; 2], tuple: &'a Tuple, is_dnat: bool) -> Flow<'a> {
+        Flow { zones, tuple, is_dnat, addressed: &tuple.dst }
+    }
+
+    /// Describes a flow that arrives with the tuple `received`, and has the tuple `real` after NAT64 and
+    /// destination NAT.
+    #[inline]
+    pub fn translated(zones: [ZoneId; 2], received: &'a Tuple, real: &'a Tuple) -> Flow<'a> {
+        Flow { zones, tuple: real, is_dnat: real.is_dnat_of(received), addressed: &received.dst }
+    }
 }
 
 /// A compiled policy revision with a snapshot of its address lists and of the rules that are active. It is
@@ -292,7 +310,7 @@ impl Policy {
     /// Evaluates the policy for a flow from zone `from` to zone `to` whose first packet has `tuple`. A flow
     /// from or to a blocked address is denied. Otherwise the first enabled matching rule in file order
     /// decides (J1), and the idle timeout follows F5. A zone that the policy does not declare matches no
-    /// rule, not even `any`. Both addresses must be of the same family.
+    /// rule, not even `any`. The addresses are of one family, except for NAT64 ([`Tuple::is_nat64`]).
     ///
     /// Engines call this method or one of its variants for each new flow, and on
     /// [`Policy::for_existing_sessions`] for existing flows after a commit. It does not allocate.
@@ -335,7 +353,7 @@ impl Policy {
         is_dnat: bool,
         position: FlowPrefixPositions,
     ) -> PolicyDecision {
-        self.search(Flow { zones: [from, to], tuple, is_dnat }, position, TimedRules::Active)
+        self.search(Flow::new([from, to], tuple, is_dnat), position, TimedRules::Active)
     }
 
     /// Like [`Policy::evaluate_with_dnat_flag`], with a choice of timed rules.
@@ -351,7 +369,12 @@ impl Policy {
         timed_rules: TimedRules,
     ) -> PolicyDecision {
         let tuple: &Tuple = flow.tuple;
-        if self.is_blocked(tuple.src) || self.is_blocked(tuple.dst) {
+        let is_blocked = |blocked: &Arc<AddressRanges>| {
+            blocked.contains(tuple.src)
+                || blocked.contains(tuple.dst)
+                || tuple.is_nat64() && blocked.contains(*flow.addressed)
+        };
+        if self.blocked_addresses.as_ref().is_some_and(is_blocked) {
             return PolicyDecision {
                 is_address_blocked: true,
                 should_log: false,
@@ -388,12 +411,13 @@ impl Policy {
     #[inline(always)]
     fn with_zone_indices<'a>(
         &self,
-        Flow { zones: [from, to], tuple, .. }: Flow<'a>,
+        Flow { zones: [from, to], tuple, addressed, .. }: Flow<'a>,
     ) -> Option<FlowToMatch<'a>> {
         Some(FlowToMatch {
             from_zone: self.find_zone_index(from)?,
             to_zone: self.find_zone_index(to)?,
             tuple,
+            addressed,
         })
     }
 
@@ -402,14 +426,20 @@ impl Policy {
     fn label_if_matching(
         &self,
         rule: u32,
-        Flow { tuple, is_dnat, .. }: Flow<'_>,
+        Flow { tuple, is_dnat, addressed, .. }: Flow<'_>,
         is_admitted: impl FnOnce() -> bool,
     ) -> Option<MatchedApplicationProperties> {
         let verdict = &self.verdicts[rule as usize];
         let conditions_match = (is_dnat || !verdict.requires_dnat)
             && (!verdict.is_dynamic
                 || is_admitted()
-                    && self.list_conditions.matches(rule, verdict.action, tuple, &self.address_lists));
+                    && self.list_conditions.matches(
+                        rule,
+                        verdict.action,
+                        tuple,
+                        addressed,
+                        &self.address_lists,
+                    ));
         self.application_label(rule, tuple).filter(|_| conditions_match)
     }
 
@@ -473,7 +503,9 @@ impl Policy {
                 tuple.protocol,
                 &self.timeout_classes,
             ),
-            is_ftp_control: verdict.action == Action::Permit && label.is_ftp_control(tuple),
+            is_ftp_control: verdict.action == Action::Permit
+                && label.is_ftp_control(tuple)
+                && !tuple.is_nat64(),
             is_address_blocked: false,
         }
     }
@@ -580,6 +612,16 @@ impl Policy {
     #[inline]
     pub fn nat_rules(&self) -> Option<&Arc<crate::NatRules>> {
         self.nat_rules.as_ref()
+    }
+
+    /// Returns the NAT64 prefixes that hosts in the named zone may use, in file order.
+    pub fn nat64_prefixes_from(&self, zone: &str) -> Vec<crate::Nat64Prefix> {
+        let zone: Option<&ZoneInfo> = self.zones.iter().find(|it| *it.name == *zone);
+        self.nat_rules
+            .as_ref()
+            .zip(zone)
+            .map(|(nat, zone)| nat.nat64().prefixes_from(zone.id))
+            .unwrap_or_default()
     }
 
     pub fn gateway(&self) -> Option<&Arc<crate::GatewaySettings>> {

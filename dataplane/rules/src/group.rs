@@ -2,7 +2,7 @@
 
 use crate::addr::Mac;
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 /// Maximum number of redundancy groups in a policy.
@@ -12,6 +12,9 @@ pub const GROUP_ADDRESSES_MAX: usize = 256;
 
 /// Maximum number of a group's addresses on an interface that it balances.
 pub const BALANCED_ADDRESSES_MAX: usize = 16;
+
+/// Maximum number of resolvers that a group advertises on one interface.
+pub const ADVERTISED_RESOLVERS_MAX: usize = 3;
 
 /// The number of a redundancy group in the policy, from 1 to 255.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -38,6 +41,8 @@ pub struct RedundancyGroup {
     pub monitors: Vec<HealthMonitor>,
     /// If true, router advertisements announce the group's link-local addresses as gateways.
     pub sends_router_adverts: bool,
+    /// The DNS resolvers that the router advertisements name, each with the name of its interface.
+    pub advertised_resolvers: Vec<(Arc<str>, Ipv6Addr)>,
     /// The interfaces whose hosts are spread over the nodes.
     pub balanced_ports: Vec<Arc<str>>,
     /// The MAC addresses that fail over with the group, each with the name of its interface.

@@ -31,6 +31,7 @@ mod matcher;
 mod model;
 pub mod names;
 mod nat;
+mod nat64;
 mod objects;
 mod order;
 pub mod predefined;
@@ -63,8 +64,8 @@ pub use gateway::{
     RadiusServer, TUNNEL_ZONE,
 };
 pub use group::{
-    BALANCED_ADDRESSES_MAX, GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId, HealthMonitor, PRIORITY_DEFAULT,
-    RedundancyGroup,
+    ADVERTISED_RESOLVERS_MAX, BALANCED_ADDRESSES_MAX, GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId,
+    HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup,
 };
 pub use idle_timeout::{PROTOCOLS_WITH_PORTS, port_ttl_precedence_key};
 pub use intervals::{RangesByFamily, ranges_by_family};
@@ -77,6 +78,7 @@ pub use model::{
     TcpSettings, TimeWaitSetting, Timeouts,
 };
 pub use nat::{NatRules, PoolAddresses, TranslatedDestination};
+pub use nat64::{NAT64_PREFIXES_MAX, Nat64, Nat64Prefix, Nat64Reach, Nat64Rules};
 pub use objects::{
     AddressList, AddressListCondition, AddressRef, AddressSet, Alg, Application, ApplicationRef,
     ApplicationTerm, ConfiguredIdleTimeout, PortRange, ServiceRef, Zone, ZoneRef, ZoneService,

@@ -164,10 +164,17 @@ impl AddressListConditionsByRule {
     }
 
     /// Returns true if the flow satisfies the rule's list conditions on source and destination, or if the
-    /// rule has none. `action` is the rule's action.
-    pub(crate) fn matches(&self, rule: u32, action: Action, tuple: &Tuple, lists: &ListContents) -> bool {
+    /// rule has none. `action` is the rule's action, and `addressed` is [`crate::Flow::addressed`].
+    pub(crate) fn matches(
+        &self,
+        rule: u32,
+        action: Action,
+        tuple: &Tuple,
+        addressed: &Addr,
+        lists: &ListContents,
+    ) -> bool {
         let has_retired: bool = !lists.retired.is_empty() && action == Action::Permit;
-        let side_matches = |(side, address): (&Option<ListCondition>, Addr)| {
+        let side_matches = |side: &Option<ListCondition>, address: Addr| {
             side.as_ref().is_none_or(|side| {
                 let is_listed_in = |contents: &[Arc<AddressRanges>]| {
                     let mut listed = side.list_indices.iter().filter_map(|i| contents.get(*i as usize));
@@ -178,9 +185,11 @@ impl AddressListConditionsByRule {
                     || has_retired && is_listed_in(&lists.retired)
             })
         };
-        self.address_conditions_by_rule
-            .get(&rule)
-            .is_none_or(|sides| sides.iter().zip([tuple.src, tuple.dst]).all(side_matches))
+        self.address_conditions_by_rule.get(&rule).is_none_or(|[source, destination]| {
+            side_matches(source, tuple.src)
+                && (side_matches(destination, tuple.dst)
+                    || tuple.is_nat64() && action != Action::Permit && side_matches(destination, *addressed))
+        })
     }
 }
 

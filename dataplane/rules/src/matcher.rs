@@ -12,8 +12,10 @@ use crate::bitmaps::{RuleBitmaps, RuleBitmapsBuilder, RuleSetId};
 use crate::error::CompileError;
 use crate::intervals::{IntervalIndex, NestedRange, for_each_port_prefix, prefix_bounds};
 use crate::model::{PolicyFile, Rule};
+use crate::nat64::{Nat64Prefix, Nat64Reach};
 use crate::objects::{AddressRef, PortRange, ZoneRef};
 use crate::order::RuleOrder;
+use arrayvec::ArrayVec;
 use std::collections::BTreeMap;
 use std::hint::black_box;
 
@@ -26,6 +28,8 @@ pub struct FlowToMatch<'a> {
     pub to_zone: u16,
     /// The tuple of the original direction.
     pub tuple: &'a Tuple,
+    /// For a NAT64 flow, the IPv6 address to which its client has sent. It is ignored for any other flow.
+    pub addressed: &'a Addr,
 }
 
 /// The positions of a flow's addresses in one policy's prefix index (see [`crate::Policy::lookup_prefix_positions`]).
@@ -64,6 +68,16 @@ struct ServiceDimension {
     port_indexes_by_protocol: Box<[ProtocolPortIndex]>,
 }
 
+/// The rules that match NAT64 flows beyond their addresses ([`Nat64Reach`]).
+#[derive(Debug)]
+struct Nat64Sets {
+    widened_rules: Option<RuleSetId>,
+    rules_containing_prefix: BTreeMap<Nat64Prefix, RuleSetId>,
+}
+
+/// The sets of one address: one for each prefix length, one for `any`, and one of [`Nat64Sets`].
+type AddressSets = ArrayVec<RuleSetId, { 129 + 2 }>;
+
 /// The compiled rules of one policy.
 #[derive(Debug)]
 pub struct Matcher {
@@ -74,6 +88,7 @@ pub struct Matcher {
     source: AddressDimension,
     destination: AddressDimension,
     services: ServiceDimension,
+    nat64: Nat64Sets,
 }
 
 impl Matcher {
@@ -86,7 +101,9 @@ impl Matcher {
         let source = AddressDimension::new(file, &rule_order, &mut sets, |r| &r.source)?;
         let destination = AddressDimension::new(file, &rule_order, &mut sets, |r| &r.destination)?;
         let services = ServiceDimension::new(file, &rule_order, &mut sets)?;
-        Ok(Matcher { rule_order, bitmaps: sets.finish(), from_zone, to_zone, source, destination, services })
+        let nat64 = Nat64Sets::new(file, &rule_order, &mut sets)?;
+        let bitmaps = sets.finish();
+        Ok(Matcher { rule_order, bitmaps, from_zone, to_zone, source, destination, services, nat64 })
     }
 
     /// Looks up the addresses of a batch of flows in the prefix index, and prefetches their rule sets.
@@ -137,11 +154,19 @@ impl Matcher {
         rule_limit: u32,
         mut visit: impl FnMut(u32) -> Option<T>,
     ) -> Option<(u32, T)> {
+        let mut sources = self.source.sets_for_interval(flow.tuple.src, position.source_position);
+        let mut destinations =
+            self.destination.sets_for_interval(flow.tuple.dst, position.destination_position);
+        let extended: [AddressSets; 2];
+        if flow.tuple.is_nat64() {
+            extended = self.nat64.extend(sources, destinations, *flow.addressed);
+            (sources, destinations) = (&extended[0], &extended[1]);
+        }
         // The most selective dimensions come first.
         let unions = [
             self.services.candidate_sets(flow.tuple),
-            self.source.sets_for_interval(flow.tuple.src, position.source_position),
-            self.destination.sets_for_interval(flow.tuple.dst, position.destination_position),
+            sources,
+            destinations,
             self.from_zone.candidate_sets(flow.from_zone),
             self.to_zone.candidate_sets(flow.to_zone),
         ];
@@ -195,6 +220,37 @@ fn store_set_if_non_empty(
     rules: Vec<u32>,
 ) -> Result<Option<RuleSetId>, CompileError> {
     if rules.is_empty() { Ok(None) } else { sets.store_set(rules).map(Some) }
+}
+
+impl Nat64Sets {
+    fn new(
+        file: &PolicyFile,
+        order: &RuleOrder,
+        sets: &mut RuleBitmapsBuilder,
+    ) -> Result<Self, CompileError> {
+        let reach: Vec<Nat64Reach> = file.nat64_reach_by_rule();
+        let mut store = |is_member: &dyn Fn(&Nat64Reach) -> bool| {
+            let is_selected = |at: &u32| reach.get(order.rule_index_at(*at) as usize).is_some_and(is_member);
+            let positions = order.rules_with_positions(file).map(|(at, _)| at);
+            store_set_if_non_empty(sets, positions.filter(is_selected).collect())
+        };
+        let mut rules_containing_prefix = BTreeMap::new();
+        for prefix in file.nat64_prefixes() {
+            let rules: Option<RuleSetId> = store(&|it| it.contained_prefixes.contains(&prefix))?;
+            rules_containing_prefix.extend(rules.map(|rules| (prefix, rules)));
+        }
+        Ok(Nat64Sets { widened_rules: store(&|it| it.is_widened)?, rules_containing_prefix })
+    }
+
+    /// Adds these sets to those of a flow's two addresses.
+    #[cold]
+    #[inline(never)]
+    fn extend(&self, sources: &[RuleSetId], destinations: &[RuleSetId], addressed: Addr) -> [AddressSets; 2] {
+        let containing: Option<RuleSetId> =
+            self.rules_containing_prefix.get(&Nat64Prefix::of(addressed)).copied();
+        [(sources, self.widened_rules), (destinations, containing)]
+            .map(|(own, more)| own.iter().copied().chain(more).collect())
+    }
 }
 
 impl ZoneDimension {

@@ -222,6 +222,8 @@ pub struct PolicyFile {
     pub nat_pools: Vec<crate::NatPool>,
     /// `[[source_nat]]`, in file order: the order in which they are matched.
     pub source_nat: Vec<crate::SourceNat>,
+    /// `[[nat64]]`, in file order: the order in which they are matched.
+    pub nat64: Vec<crate::Nat64>,
     /// `[[destination_nat]]`, in file order: the order in which they are matched.
     pub destination_nat: Vec<crate::DestinationNat>,
     /// IPv4 `[[static_nat]]` rules, in file order.
@@ -286,9 +288,16 @@ impl PolicyFile {
         )
     }
 
+    /// Returns the entries of `[[source_nat]]` and `[[nat64]]`, which share the public addresses, each with the
+    /// name of its table.
+    pub fn source_translations(&self) -> impl Iterator<Item = (&'static str, &crate::SourceNat)> {
+        let nat64 = self.nat64.iter().map(|entry| ("nat64", &entry.source_nat));
+        self.source_nat.iter().map(|nat| ("source_nat", nat)).chain(nat64)
+    }
+
     /// Returns true if any NAT rule uses the addresses of the node's interfaces.
     pub fn nat_uses_interface_addresses(&self) -> bool {
-        self.source_nat.iter().any(|nat| nat.address == crate::SourceNatAddress::Interface)
+        self.source_translations().any(|(_, nat)| nat.address == crate::SourceNatAddress::Interface)
             || self.destination_nat.iter().any(|nat| nat.matches_interface_addresses)
     }
 

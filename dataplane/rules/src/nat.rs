@@ -1,11 +1,12 @@
 //! The compiled `[[static_nat]]`, `[[destination_nat]]` and `[[source_nat]]` rules, which determine a flow's
-//! translated addresses and ports. IPv6 supports only prefix translation (see [`NatPrefixMapping`]).
+//! translated addresses and ports. For IPv6, see [`NatPrefixMapping`] and [`Nat64Rules`].
 
 use crate::addr::{Addr, Tuple};
 use crate::destination_nat::{DestinationNat, StaticNat};
 use crate::intervals::{RangesByFamily, ranges_by_family};
 use crate::model::PolicyFile;
 use crate::names::{IdsExhausted, NameRegistry, ZoneId};
+use crate::nat64::Nat64Rules;
 use crate::objects::{AddressRef, PortRange, ZoneRef};
 use crate::prefix_nat::NatPrefixMapping;
 use crate::source_nat::SourceNatAddress;
@@ -18,6 +19,7 @@ pub struct NatRules {
     static_rules: Box<[StaticNatRule]>,
     destination_rules: Box<[DestinationNatRule]>,
     source_rules: Box<[SourceNatRule]>,
+    nat64: Nat64Rules,
     pools: Box<[PoolAddresses]>,
     /// All addresses that IPv4 NAT may use as a translated source, except interface addresses, as sorted
     /// ranges.
@@ -146,7 +148,7 @@ impl NatRules {
     pub(crate) fn new(file: &PolicyFile, names: &mut NameRegistry) -> Result<Option<NatRules>, IdsExhausted> {
         let has_no_ipv4_rules =
             file.source_nat.is_empty() && file.destination_nat.is_empty() && file.static_nat.is_empty();
-        if has_no_ipv4_rules && file.prefix_nat.is_empty() {
+        if has_no_ipv4_rules && file.prefix_nat.is_empty() && file.nat64.is_empty() {
             return Ok(None);
         }
         let mut zone = |zone| match zone {
@@ -201,8 +203,8 @@ impl NatRules {
         let static_prefixes = |side: fn(&StaticNat) -> Ipv4Net| file.static_nat.iter().map(side);
         let mut snat_addresses: Vec<Ipv4Net> = static_prefixes(|nat| nat.public_prefix).collect();
         let mut uses_virtual_addresses = !file.destination_nat.is_empty() || !file.static_nat.is_empty();
-        for address in source_rules.iter().map(|nat| nat.address) {
-            match address {
+        for (_, nat) in file.source_translations() {
+            match nat.address {
                 SourceNatAddress::Keep | SourceNatAddress::Interface => {}
                 SourceNatAddress::Pool(pool) => {
                     snat_addresses.extend(&file.nat_pools[usize::from(pool)].addresses)
@@ -233,6 +235,7 @@ impl NatRules {
             static_rules,
             destination_rules,
             source_rules,
+            nat64: Nat64Rules::new(file, names)?,
             pools,
             snat_addresses: prefixes_to_ranges(&snat_addresses),
             public_addresses: prefixes_to_ranges(&public),
@@ -245,6 +248,12 @@ impl NatRules {
     /// Returns true if source NAT allocates ports, which must not collide with those of other nodes.
     pub fn allocates_ports(&self) -> bool {
         self.source_rules.iter().any(|source| source.address != SourceNatAddress::Keep)
+            || !self.nat64.is_empty()
+    }
+
+    #[inline]
+    pub fn nat64(&self) -> &Nat64Rules {
+        &self.nat64
     }
 
     /// Returns true if any NAT rule uses the addresses of this node's interfaces.
@@ -263,6 +272,7 @@ impl NatRules {
                 .source_rules
                 .iter()
                 .any(|nat| nat.address != SourceNatAddress::Keep && matches(nat.from_and_to_zones[1]))
+                || self.nat64.destination_zones().any(matches)
                 || self.destination_rules.iter().any(|nat| matches(nat.zone))
                 || !self.static_rules.is_empty()
                 || self.pools.iter().any(|pool| pool.full_cone))

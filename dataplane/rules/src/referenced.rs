@@ -18,7 +18,7 @@ impl PolicyFile {
         for service in self.zones.iter().flat_map(|zone| zone.permitted_host_services.iter().flatten()) {
             addresses.extend(&service.permitted_sources);
         }
-        for nat in &self.source_nat {
+        for (_, nat) in self.source_translations() {
             addresses.extend(nat.source.iter().chain(&nat.destination));
         }
         for nat in &self.destination_nat {

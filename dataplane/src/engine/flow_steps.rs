@@ -32,6 +32,9 @@ pub enum FlowStep {
         next_hop: Addr,
     },
     Zones([ZoneId; 2]),
+    /// The index of the `[[nat64]]` entry that matches.
+    Nat64Entry(usize),
+    Nat64Refused(Nat64Refusal),
     Rule(PolicyDecision),
     Uplink {
         port: PortId,
@@ -42,6 +45,21 @@ pub enum FlowStep {
     /// The limit that the flow reaches, if any.
     Limit(Option<LimitHit>),
     PublicSource(Addr),
+}
+
+/// The reason why NAT64 refuses a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Nat64Refusal {
+    SourceInPrefix,
+    /// No router forwards packets to the IPv4 address.
+    ReservedAddress,
+    /// The well-known prefix cannot stand for the IPv4 address.
+    PrivateAddress,
+    /// The IPv4 address is a node's own, a virtual address, or a public address of NAT.
+    OwnAddress,
+    Protocol,
+    Tunnel,
+    NoEntry,
 }
 
 /// The packets that leave by a flow's uplink.

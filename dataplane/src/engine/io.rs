@@ -11,7 +11,6 @@ use crate::fragment::{DatagramId, FragmentPorts};
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::packet::build::FRAME_LEN_MAX;
 use crate::route::PortId;
-use crate::session::replica::NatEndpoints;
 use crate::time::Now;
 use std::ops::Range;
 
@@ -150,8 +149,8 @@ pub struct RefusedFlow {
     pub action: tidegate_rules::Action,
     /// The tuple of the refused packet, before destination NAT.
     pub tuple: Tuple,
-    /// The tuple after destination NAT, if it differs.
-    pub post_dnat_tuple: Option<NatEndpoints>,
+    /// The tuple after NAT64 and destination NAT, if it differs.
+    pub post_dnat_tuple: Option<Tuple>,
     /// The ingress zone and the intended egress zone.
     pub zones: [ZoneId; 2],
     /// The ingress interface and the intended egress interface, if known.
@@ -164,10 +163,10 @@ pub struct RefusedFlow {
     pub ip_len: u16,
 }
 
-/// Length of the largest frame in the outbox, in bytes. Only a jumbo frame that the engine releases from a
-/// queue is longer than [`FRAME_LEN_MAX`].
+/// Length of the largest frame in the outbox, in bytes. Only a jumbo frame that the engine translates or
+/// releases from a queue is longer than [`FRAME_LEN_MAX`].
 pub const OUTBOX_BUFFER_BYTES: usize = 9472;
-/// Number of packets from which the outbox accepts only fragments.
+/// Number of packets from which the outbox accepts only fragments and the packets of NAT64.
 pub const OUTBOX_PACKET_SLOTS: usize = 64;
 /// Capacity of the outbox, including fragments. A packet of 9,216 bytes has seven fragments at an MTU of
 /// 1,500, so a full batch of such packets fits.
@@ -212,7 +211,7 @@ pub enum OutboxDisposition {
     ReturnToWorker(PacketReturnedToWorker),
 }
 
-/// Packets that the engine generates (ICMP errors, RSTs, fragments) or releases from its queues. The outbox
+/// Packets that the engine generates (ICMP errors, RSTs, fragments, NAT64) or releases from its queues. The outbox
 /// is allocated once, and the worker drains it after each batch. When it is full, further packets are
 /// discarded and counted.
 pub struct PacketOutbox {
@@ -266,25 +265,24 @@ impl PacketOutbox {
         disposition: OutboxDisposition,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> bool {
-        self.append(disposition, OUTBOX_PACKET_SLOTS, OUTBOX_BUFFER_BYTES, write)
+        self.append(disposition, OUTBOX_PACKET_SLOTS, write)
     }
 
-    /// Like [`PacketOutbox::push`], for a fragment of at most [`FRAME_LEN_MAX`] bytes, which may use the whole
+    /// Like [`PacketOutbox::push`], for a fragment or a translation of a received packet, which may use the whole
     /// capacity of the outbox.
-    pub(super) fn push_fragment(
+    pub(super) fn push_forwarded(
         &mut self,
         port: PortId,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> bool {
-        self.append(OutboxDisposition::Transmit(port), OUTBOX_CAPACITY, FRAME_LEN_MAX, write)
+        self.append(OutboxDisposition::Transmit(port), OUTBOX_CAPACITY, write)
     }
 
-    /// Appends a frame of at most `len_max` bytes, unless the outbox already holds `packets_max` packets.
+    /// Appends a frame, unless the outbox already holds `packets_max` packets.
     fn append(
         &mut self,
         disposition: OutboxDisposition,
         packets_max: usize,
-        len_max: usize,
         write: impl FnOnce(&mut [u8]) -> Option<usize>,
     ) -> bool {
         if self.entries.len() >= packets_max {
@@ -292,7 +290,8 @@ impl PacketOutbox {
             return false;
         }
         let start: usize = self.used_bytes;
-        let Some(len) = self.memory.get_mut(start..start + len_max).and_then(write) else { return false };
+        let len_max: usize = OUTBOX_BUFFER_BYTES.min(self.memory.len() - start);
+        let Some(len) = write(&mut self.memory[start..start + len_max]) else { return false };
         self.used_bytes += len.min(len_max);
         self.entries.push(OutboxEntry { disposition, bytes: start..self.used_bytes });
         true
@@ -323,8 +322,8 @@ impl PacketOutbox {
         OUTBOX_PACKET_SLOTS.saturating_sub(self.entries.len())
     }
 
-    /// Returns how many more fragments `push_fragment` accepts.
-    pub(super) fn free_fragment_slots(&self) -> usize {
+    /// Returns how many more packets `push_forwarded` accepts.
+    pub(super) fn free_forwarding_slots(&self) -> usize {
         OUTBOX_CAPACITY - self.entries.len()
     }
 

@@ -45,7 +45,7 @@ mod state;
 pub use crate::table::shard_for_flow_hash;
 pub use ageing::UnansweredFlow;
 pub use alg::{AlgCounters, AlgRefusal, SharedAlgState};
-pub use flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, UplinkRole};
+pub use flow_steps::{FlowOutcome, FlowPrediction, FlowQuery, FlowStep, Nat64Refusal, UplinkRole};
 pub use forwarder::Forwarder;
 pub use forwarder::gateway::gateway_yields_address;
 pub use forwarder::recent_drops::RecentDrop;

@@ -4,7 +4,7 @@ use crate::addr::{Addr, SessionKey, Tuple};
 use crate::names::ZoneId;
 use crate::packet::{L4, Packet, tcp_flags};
 use crate::route::{Egress, PortId, RouteKey, RouteResolution, RouteSnapshot};
-use tidegate_rules::FlowPrefixPositions;
+use tidegate_rules::{Flow, FlowPrefixPositions};
 
 const IPV6_DESTINATION_OFFSET: usize = 24;
 
@@ -12,7 +12,7 @@ const IPV6_DESTINATION_OFFSET: usize = 24;
 pub(super) struct PacketContext {
     pub(super) packet: Packet,
     /// The tuple for the session lookup: the packet's own, or the one embedded in an ICMP error. For a new
-    /// flow with destination NAT, this is the tuple with the real server, which rules and routes match.
+    /// flow with destination NAT or NAT64, this is the tuple with the real server, which rules and routes match.
     pub(super) tuple: Tuple,
     pub(super) key: SessionKey,
     pub(super) is_low_to_high: bool,
@@ -23,7 +23,7 @@ pub(super) struct PacketContext {
     pub(super) policy_prefix_position: Option<FlowPrefixPositions>,
     pub(super) batch_index: u8,
     /// True if the packet was addressed to a NAT mapping, and `packet` now holds the session's untranslated
-    /// tuple.
+    /// tuple. With NAT64, that is an IPv6 tuple, although `packet.is_v4` is true.
     pub(super) is_nat_undone: bool,
     /// True if the destination was restored by IPv6 prefix translation.
     pub(super) is_prefix_translated: bool,
@@ -43,7 +43,7 @@ impl PacketContext {
     /// Returns the key for the route of the replies to a first packet, which arrive on `server_port`.
     #[inline]
     pub(super) fn reply_route_key(&self, server_port: Option<PortId>) -> RouteKey {
-        RouteKey::new(&self.tuple.reversed(), server_port)
+        RouteKey::of_reply(&self.packet.tuple, &self.tuple, server_port)
     }
 
     /// Returns the route that the packet takes if it is the first of its flow.
@@ -72,14 +72,25 @@ impl PacketContext {
         self.is_prefix_translated.then(on_wire).flatten().map_or(self.packet.tuple.dst, Addr::from_v6)
     }
 
-    /// Returns a copy with `tuple`, the result of destination NAT, for the first packet of a flow.
+    /// Returns a copy with `tuple`, the result of NAT64 or destination NAT, for the first packet of a flow.
     pub(super) fn with_dnat_tuple(&self, tuple: Tuple) -> PacketContext {
         PacketContext { tuple, policy_prefix_position: None, ..*self }
     }
 
-    /// Returns true if `tuple` differs from the packet's own tuple, as it does after `with_dnat_tuple`.
+    /// Returns true if `tuple` is the result of destination NAT.
     pub(super) fn has_dnat_tuple(&self) -> bool {
-        self.tuple != self.packet.tuple
+        self.tuple.is_dnat_of(&self.packet.tuple)
+    }
+
+    /// Returns what the rules see of a first packet that would leave into `to_zone`.
+    #[inline]
+    pub(super) fn flow(&self, to_zone: ZoneId) -> Flow<'_> {
+        Flow {
+            zones: [self.zone, to_zone],
+            tuple: &self.tuple,
+            is_dnat: self.is_dnat_or_prefix_translated(),
+            addressed: &self.packet.tuple.dst,
+        }
     }
 
     /// Returns true if destination NAT or prefix translation applies to the packet.

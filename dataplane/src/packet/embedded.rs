@@ -20,21 +20,27 @@ pub(super) struct QuotedPacket {
 }
 
 /// Network header of the quoted packet.
-struct QuotedIpHeader<'a> {
+pub(super) struct QuotedIpHeader<'a> {
     src: Addr,
     dst: Addr,
     protocol: u8,
-    is_later_fragment: bool,
-    payload: &'a [u8],
+    pub(super) is_later_fragment: bool,
+    /// The fragment header of an IPv6 packet.
+    pub(super) fragment_header: Option<&'a [u8; 8]>,
+    /// The rest of the quote, from the upper-layer header on.
+    pub(super) payload: &'a [u8],
 }
 
 /// Parses the packet quoted in an ICMP error (if `v4`) or an ICMPv6 error. Returns `None` if it is malformed.
 pub(super) fn parse(quote: &[u8], v4: bool) -> Option<QuotedPacket> {
-    let header = if v4 { parse_ipv4_header(quote)? } else { parse_ipv6_header(quote)? };
-    let QuotedIpHeader { src, dst, protocol, is_later_fragment, payload } = header;
+    let QuotedIpHeader { src, dst, protocol, is_later_fragment, payload, .. } = parse_ip_header(quote, v4)?;
     let (src_port, dst_port, tcp_seq) =
         if is_later_fragment { (0, 0, None) } else { parse_ports_and_seq(protocol, v4, payload)? };
     Some(QuotedPacket { tuple: Tuple { src, dst, src_port, dst_port, protocol }, tcp_seq })
+}
+
+pub(super) fn parse_ip_header(quote: &[u8], v4: bool) -> Option<QuotedIpHeader<'_>> {
+    if v4 { parse_ipv4_header(quote) } else { parse_ipv6_header(quote) }
 }
 
 fn parse_ipv4_header(quote: &[u8]) -> Option<QuotedIpHeader<'_>> {
@@ -48,6 +54,7 @@ fn parse_ipv4_header(quote: &[u8]) -> Option<QuotedIpHeader<'_>> {
         dst: Addr::from_v4([h[16], h[17], h[18], h[19]]),
         protocol: h[9],
         is_later_fragment: u16::from_be_bytes([h[6], h[7]]) & 0x1fff != 0,
+        fragment_header: None,
         payload: quote.get(header_len..)?,
     })
 }
@@ -65,19 +72,21 @@ fn parse_ipv6_header(quote: &[u8]) -> Option<QuotedIpHeader<'_>> {
     }
     let mut protocol = h[6];
     let mut is_later_fragment = false;
+    let mut fragment_header: Option<&[u8; 8]> = None;
     let mut extensions = 0;
     while ipv6::is_extension(protocol) && !is_later_fragment {
         if extensions == ipv6::EXTENSION_HEADERS_MAX {
             return None;
         }
         extensions += 1;
-        let head = payload.first_chunk::<4>()?;
+        let head = payload.first_chunk::<8>()?;
+        fragment_header = fragment_header.or((protocol == ipv6::FRAGMENT).then_some(head));
         is_later_fragment =
             protocol == ipv6::FRAGMENT && u16::from_be_bytes([head[2], head[3]]) & 0xfff8 != 0;
         payload = payload.get(ipv6::extension_len(protocol, head[1])..)?;
         protocol = head[0];
     }
-    Some(QuotedIpHeader { src, dst, protocol, is_later_fragment, payload })
+    Some(QuotedIpHeader { src, dst, protocol, is_later_fragment, fragment_header, payload })
 }
 
 /// Returns the ports and, for TCP, the sequence number. Returns `None` if the header is truncated, is ICMP of

@@ -4,6 +4,10 @@ use crate::addr::{ICMP_QUERY_TYPES, icmp_query_port, proto};
 
 /// Header length of an error or a query, in both ICMP and ICMPv6.
 pub(super) const HEADER_LEN: usize = 8;
+/// Maximum length of an ICMP error, including the IP header (RFC 1812 section 4.3.2.3).
+pub(super) const ERROR_LEN_MAX_V4: usize = 576;
+/// An ICMPv6 error must fit the IPv6 minimum MTU (RFC 4443 section 2.4 (c)).
+pub(super) const ERROR_LEN_MAX_V6: usize = 1280;
 
 /// The class of an ICMP message type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use crate::drops::DropReason;
 /// Length of a header without options.
 pub(super) const HEADER_LEN: usize = 20;
 
-const FLAG_DONT_FRAGMENT: u16 = 0x4000;
-const FLAG_MORE_FRAGMENTS: u16 = 0x2000;
-const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
+pub(super) const FLAG_DONT_FRAGMENT: u16 = 0x4000;
+pub(super) const FLAG_MORE_FRAGMENTS: u16 = 0x2000;
+pub(super) const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
 
 const OPTION_END: u8 = 0;
 const OPTION_NOP: u8 = 1;

@@ -15,6 +15,7 @@
 //! | `peek` | Tuple extraction from possibly malformed packets, for diagnostics |
 //! | [`checksum`] | One's complement sums |
 //! | [`rewrite`] | In-place changes to forwarded packets |
+//! | [`nat64`] | Translation between IPv6 and IPv4 |
 //! | [`build`] | ICMP errors, resets, fragments and address announcements |
 
 use crate::addr::Tuple;
@@ -32,6 +33,7 @@ mod injected_bug;
 mod inner_checksum;
 mod ipv4;
 mod ipv6;
+pub mod nat64;
 mod network;
 mod payload;
 mod peek;
@@ -45,7 +47,7 @@ mod tunnel;
 mod types;
 mod upper_layer;
 pub use discovery::{NeighbourRequester, OnLinkControlMessage};
-pub use network::is_routable_multicast;
+pub use network::{is_martian_v4, is_routable_multicast};
 pub use peek::peek_tuple;
 pub use truncated::{TruncatedPacket, parse_truncated};
 pub use types::*;

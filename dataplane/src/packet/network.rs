@@ -85,12 +85,12 @@ pub(super) fn reject_martian_v4<const MULTICAST: bool>(
     dst: [u8; 4],
     is_icmp_error: impl Fn() -> bool,
 ) -> Result<(), DropReason> {
-    let is_martian = |a: [u8; 4]| matches!(a, [0 | 127 | 224.., ..] | [169, 254, ..]);
-    let is_invalid_dst = if MULTICAST { !is_routable_multicast(Addr::from_v4(dst)) } else { is_martian(dst) };
+    let is_invalid_dst =
+        if MULTICAST { !is_routable_multicast(Addr::from_v4(dst)) } else { is_martian_v4(dst) };
     let is_error_from_router = || {
         !MULTICAST && matches!(src, [240..=255, ..] | [169, 254, ..]) && src != [255; 4] && is_icmp_error()
     };
-    if is_martian(src) && !is_error_from_router() || is_invalid_dst {
+    if is_martian_v4(src) && !is_error_from_router() || is_invalid_dst {
         Err(DropReason::Martian)
     } else {
         Ok(())
@@ -114,6 +114,12 @@ pub fn is_routable_multicast(addr: Addr) -> bool {
         Some(v4) => addr.is_multicast() && v4[..3] != [224, 0, 0],
         None => addr.is_multicast() && matches!(addr.0 >> 112 & 0xf, 3..=14),
     }
+}
+
+/// Returns true for an IPv4 address that is not valid in a unicast transit packet.
+#[inline]
+pub fn is_martian_v4(address: [u8; 4]) -> bool {
+    matches!(address, [0 | 127 | 224.., ..] | [169, 254, ..])
 }
 
 #[inline]

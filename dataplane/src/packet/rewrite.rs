@@ -66,7 +66,7 @@ pub fn replace_payload(frame: &mut [u8], packet: &Packet, offset: usize, new: &[
     field.into_iter().for_each(|field| delta.apply_to(field));
 }
 
-/// The addresses and ports that NAT writes into an IPv4 packet.
+/// The addresses and ports that NAT writes into an IPv4 packet, or with which NAT64 translates a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NatRewrite {
     /// The new addresses and ports. For an ICMP error, only the addresses are used.

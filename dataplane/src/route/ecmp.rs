@@ -1,7 +1,7 @@
 //! Distributes flows over the next hops of a route (ECMP, RFC 2992).
 
 use super::table::NextHop;
-use crate::addr::{Addr, Tuple};
+use crate::addr::Tuple;
 use crate::splitmix;
 
 /// The address families whose flows are hashed with their protocol and ports, and not only with their addresses.
@@ -18,13 +18,15 @@ impl PortHashing {
 #[inline]
 pub(super) fn flow_hash(tuple: &Tuple, port_hashing: PortHashing) -> u64 {
     let includes_ports: bool = if tuple.dst.is_v4() { port_hashing.ipv4 } else { port_hashing.ipv6 };
-    let fold =
-        |address: Addr| ((address.0 >> 64) as u64).wrapping_mul(splitmix::GOLDEN_GAMMA) ^ address.0 as u64;
     let ports: u64 =
         u64::from(tuple.protocol) << 32 | u64::from(tuple.src_port) << 16 | u64::from(tuple.dst_port);
-    [fold(tuple.src), fold(tuple.dst), if includes_ports { ports } else { 0 }]
-        .into_iter()
-        .fold(0, |hash, word| splitmix::next_output(hash ^ word))
+    [
+        splitmix::fold_address(tuple.src),
+        splitmix::fold_address(tuple.dst),
+        if includes_ports { ports } else { 0 },
+    ]
+    .into_iter()
+    .fold(0, |hash, word| splitmix::next_output(hash ^ word))
 }
 
 /// Chooses one of the `hops` for which `is_eligible` is true, in proportion to their weights.

@@ -4,7 +4,7 @@
 //! the clear.
 
 use super::PortId;
-use crate::addr::{ICMP_QUERY_TYPES, Tuple, icmp_query_port, proto};
+use crate::addr::{Addr, ICMP_QUERY_TYPES, Tuple, icmp_query_port, proto};
 use ipnet::IpNet;
 
 /// The kernel's chains for policies with wide or narrow sources and destinations, and for pairs of hosts.
@@ -142,9 +142,23 @@ impl IpsecPolicy {
         }
     }
 
+    /// The hosts of a NAT64 flow are of two families. If one is in the policy's remote network, the other counts as
+    /// a local host, although it can have no address there. Only a bypass for all local hosts exempts it.
+    fn matches_addresses(&self, tuple: &Tuple) -> bool {
+        let (source, destination) = ((self.source, tuple.src), (self.destination, tuple.dst));
+        let [(remote_net, remote), (local_net, local)]: [(IpNet, Addr); 2] = match self.direction {
+            IpsecDirection::Forward => [source, destination],
+            IpsecDirection::Out => [destination, source],
+        };
+        remote_net.contains(&remote.to_ip())
+            && match remote.is_v4() == local.is_v4() {
+                true => local_net.contains(&local.to_ip()),
+                false => self.forbids_cleartext || local_net.prefix_len() == 0,
+            }
+    }
+
     fn matches(&self, tuple: &Tuple, egress_port: PortId) -> bool {
-        self.destination.contains(&tuple.dst.to_ip())
-            && self.source.contains(&tuple.src.to_ip())
+        self.matches_addresses(tuple)
             && self.protocol.is_none_or(|protocol| protocol == tuple.protocol)
             && self.egress_port.is_none_or(|port| port == egress_port)
             && match selector_ports(tuple) {

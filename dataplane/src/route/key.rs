@@ -5,6 +5,7 @@ use crate::addr::{Addr, Tuple, proto};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteKey {
+    /// In the request of a NAT64 flow, this is the IPv6 client, which no IPv4 rule selects by its source.
     pub src: Addr,
     pub dst: Addr,
     pub protocol: u8,
@@ -19,6 +20,13 @@ impl RouteKey {
     pub fn new(tuple: &Tuple, ingress_port: Option<PortId>) -> RouteKey {
         let Tuple { src, dst, src_port, dst_port, protocol } = *tuple;
         RouteKey { src, dst, protocol, ports: [src_port, dst_port], ingress_port }
+    }
+
+    /// Returns the key for the replies to a flow that arrives with the tuple `received`, and whose hosts have the
+    /// addresses in `real`. The replies of a NAT64 flow are routed as IPv6 packets.
+    #[inline]
+    pub fn of_reply(received: &Tuple, real: &Tuple, ingress_port: Option<PortId>) -> RouteKey {
+        RouteKey::new(&if real.is_nat64() { received } else { real }.reversed(), ingress_port)
     }
 
     /// Returns the key for traffic that no rule selects by protocol or port.

@@ -7,7 +7,7 @@
 use super::EndReason;
 use super::record::{DirectionState, SessionId};
 use super::uplink::SessionPath;
-use crate::addr::{Addr, Tuple};
+use crate::addr::{Addr, Tuple, proto};
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::packet::TcpHeaderFields;
 
@@ -53,9 +53,9 @@ impl NatEndpoints {
         Some(NatEndpoints { src: tuple.src.to_v4()?, dst: tuple.dst.to_v4()?, src_port, dst_port })
     }
 
-    /// Returns a tuple with these addresses and ports and the given protocol.
+    /// Returns a tuple with these addresses and ports for a session of the given protocol. ICMPv6 becomes ICMP.
     pub fn tuple(&self, protocol: u8) -> Tuple {
-        let NatEndpoints { src, dst, src_port, dst_port } = *self;
+        let (NatEndpoints { src, dst, src_port, dst_port }, protocol) = (*self, proto::in_ipv4(protocol));
         Tuple { src: Addr::from_v4(src), dst: Addr::from_v4(dst), src_port, dst_port, protocol }
     }
 }

@@ -105,8 +105,7 @@ fn start_node(lab: &VethLab, active_groups: &Arc<ActiveGroups>) -> Arc<PortManag
         group: GROUP,
         port: OUTSIDE_PORT,
         link_local_source: parse_address("fe80::1"),
-        prefixes: Vec::new(),
-        deprecated_prefixes: Vec::new(),
+        settings: Default::default(),
     };
     let virtual_addresses = Arc::new(VirtualAddresses {
         addresses: VIRTUAL_ADDRESSES.map(virtual_address).to_vec(),

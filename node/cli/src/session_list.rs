@@ -107,7 +107,9 @@ impl SessionPrinter {
     fn add_session(&mut self, session: &SessionDetails) -> io::Result<()> {
         let output = self.output_format;
         let leaves = session.multicast_leaves.iter().flatten().map(|leaf| multicast_leaf_row(leaf, output));
-        std::iter::once(session_row(session, output)).chain(leaves).try_for_each(|row| self.add_row(row))
+        let mut rows =
+            std::iter::once(session_row(session, output)).chain(nat64_row(session, output)).chain(leaves);
+        rows.try_for_each(|row| self.add_row(row))
     }
 
     fn add_row(&mut self, row: Vec<String>) -> io::Result<()> {
@@ -239,6 +241,19 @@ fn session_row(session: &SessionDetails, output: OutputFormat) -> Vec<String> {
         ],
     };
     common_cells.into_iter().chain(rest).collect()
+}
+
+/// Formats the row for the IPv4 side of the NAT64 session that is listed above it. Returns `None` for any other session.
+fn nat64_row(session: &SessionDetails, output: OutputFormat) -> Option<Vec<String>> {
+    let reply = &session.reply;
+    let cell = |heading: &&str| match *heading {
+        "ID" => "  as IPv4".to_owned(),
+        "SOURCE" => format_endpoint(&reply.destination, reply.destination_port),
+        "DESTINATION" => format_endpoint(&reply.source, reply.source_port),
+        _ => String::new(),
+    };
+    let is_nat64: bool = session.forward.source.contains(':') && !reply.source.contains(':');
+    is_nat64.then(|| table_header(output).iter().map(cell).collect())
 }
 
 /// Formats the row for one leaf (outgoing interface) of the multicast session that is listed above it. Only

@@ -246,6 +246,7 @@ mod tests {
             hold_s: 10,
             monitors: Vec::new(),
             sends_router_adverts: false,
+            advertised_resolvers: Vec::new(),
             balanced_ports: Vec::new(),
             virtual_macs: Vec::new(),
         };

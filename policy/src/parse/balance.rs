@@ -65,7 +65,8 @@ fn conflicts(file: &PolicyFile) -> impl Iterator<Item = (String, &'static str)> 
     const UNREPLICATED: &str = "replies can pass through another node, which needs the session at once";
     let mut permits = file.rules.iter().filter(|rule| rule.enabled && rule.action == Action::Permit);
     let service: Option<&str> = file.groups.iter().flat_map(RedundancyGroup::services).next();
-    let interface_nat = file.source_nat.iter().find(|nat| nat.address == SourceNatAddress::Interface);
+    let interface_nat =
+        file.source_translations().find(|(_, nat)| nat.address == SourceNatAddress::Interface);
     [
         service.map(|name| (format!("the monitor for service `{name}`"), "only the active node runs it")),
         permits
@@ -74,9 +75,9 @@ fn conflicts(file: &PolicyFile) -> impl Iterator<Item = (String, &'static str)> 
         (file.replication.min_age_s > 0).then(|| ("`replication.min_age_s`".into(), UNREPLICATED)),
         (file.replication.replicated_protocols != ProtocolSet::ALL)
             .then(|| ("`replication.protocols`".into(), UNREPLICATED)),
-        interface_nat.map(|nat| {
+        interface_nat.map(|(table, nat)| {
             (
-                format!("`address = \"interface\"` in source_nat `{}`", nat.name),
+                format!("`address = \"interface\"` in {table} `{}`", nat.name),
                 "a host's connections would break whenever it changes its node",
             )
         }),

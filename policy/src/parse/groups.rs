@@ -6,10 +6,10 @@ use crate::parse::keys::{GROUP_KEYS, MONITOR_KEYS};
 use crate::reader::{NAME_BYTES_MAX, TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use tidegate_rules::addr::Mac;
-use tidegate_rules::{GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
+use tidegate_rules::{ADVERTISED_RESOLVERS_MAX, GROUP_ADDRESSES_MAX, GROUPS_MAX, GroupId};
 use tidegate_rules::{HealthMonitor, PRIORITY_DEFAULT, RedundancyGroup};
 use toml::de::{DeTable, DeValue};
 
@@ -77,6 +77,7 @@ fn parse_group(
         hold_s: section.integer("hold_s", r).unwrap_or(HOLD_DOWN_S_DEFAULT),
         monitors: parse_monitors(&section, seen, &virtual_addresses, r),
         sends_router_adverts: section.boolean("advertise", r).unwrap_or(false),
+        advertised_resolvers: Vec::new(),
         balanced_ports: super::balance::parse_balanced_ports(&section, r),
         virtual_macs: Vec::new(),
         virtual_addresses,
@@ -86,7 +87,8 @@ fn parse_group(
     if group.sends_router_adverts {
         check_router_advertisement_sources(&section, &group, r);
     }
-    Some(RedundancyGroup { id: id?, virtual_macs, ..group })
+    let advertised_resolvers = parse_advertised_resolvers(&section, &group, r);
+    Some(RedundancyGroup { id: id?, virtual_macs, advertised_resolvers, ..group })
 }
 
 fn parse_group_id(
@@ -300,13 +302,60 @@ fn check_router_advertisement_sources(
             "add \"fe80::1\" to the group's `addresses` for each LAN, but not for a provider's network";
         r.error(offset, message, help.to_owned());
     }
-    let advertises_on =
-        |port: &str| group.virtual_addresses.iter().any(|(name, it)| **name == *port && is_link_local(*it));
-    if group.virtual_addresses.iter().any(|(port, address)| address.is_ipv6() && !advertises_on(port)) {
+    if group
+        .virtual_addresses
+        .iter()
+        .any(|(port, address)| address.is_ipv6() && !has_link_local_address(group, port))
+    {
         r.require_cluster_format(9, offset, || {
             "`advertise` on only some of a group's IPv6 interfaces".to_owned()
         });
     }
+}
+
+/// Parses `advertise_dns`, which can name only the ports on which `group` sends router advertisements.
+fn parse_advertised_resolvers(
+    section: &TomlSection<'_>,
+    group: &RedundancyGroup,
+    r: &mut DiagnosticCollector<'_>,
+) -> Vec<(Arc<str>, Ipv6Addr)> {
+    let example: &str = "write advertise_dns = { inside = \"2001:db8:1::1\" }";
+    let Some(ports) = open_name_keyed_table(section, "advertise_dns", example, r) else { return Vec::new() };
+    let mut found: Vec<(Arc<str>, Ipv6Addr)> = Vec::new();
+    for (offset, port) in ports.keys_with_offsets() {
+        let (label, shown) = (&ports.diagnostic_label, quote_for_message(port));
+        if !group.sends_router_adverts || !has_link_local_address(group, port) {
+            let message =
+                format!("{label} names port {shown}, where the group sends no router advertisements");
+            let help =
+                "set `advertise = true`, and give the group a link-local address such as \"fe80::1\" there";
+            r.error(offset, message, help.to_owned());
+        }
+        let texts: Vec<(usize, &str)> = ports.strings(port, r).unwrap_or_default();
+        if let Some((at, _)) = texts.get(ADVERTISED_RESOLVERS_MAX) {
+            let message =
+                format!("{label} has more than {ADVERTISED_RESOLVERS_MAX} addresses for port {shown}");
+            r.error(*at, message, "remove some of them".to_owned());
+        }
+        for (at, text) in texts {
+            match parse_host_address(text, at, r) {
+                Some(IpAddr::V6(address)) => found.push((port.into(), address)),
+                Some(IpAddr::V4(address)) => r.error(
+                    at,
+                    format!(
+                        "{address} is an IPv4 address, but router advertisements name only IPv6 resolvers"
+                    ),
+                    "write the resolver's IPv6 address".to_owned(),
+                ),
+                None => {}
+            }
+        }
+    }
+    found
+}
+
+fn has_link_local_address(group: &RedundancyGroup, port: &str) -> bool {
+    group.virtual_addresses.iter().any(|(name, address)| **name == *port && is_link_local(*address))
 }
 
 /// Returns true if `name` has the syntax of an interface or node name. Otherwise reports an error. Does not
@@ -357,7 +406,7 @@ fn parse_host_address(text: &str, offset: usize, r: &mut DiagnosticCollector<'_>
         IpAddr::V4(v4) if v4.is_link_local() => "a link-local IPv4 address",
         IpAddr::V4(v4) if matches!(v4.octets(), [0 | 240.., ..]) => "a reserved address",
         IpAddr::V6(v6) if v6.octets()[..12] == [0; 12] => "a reserved address",
-        _ => return Some(address),
+        _ => return fields::refuse_inside_nat64_prefix(address.into(), offset, r).map(|_| address),
     };
     r.error(
         offset,

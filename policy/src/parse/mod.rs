@@ -14,6 +14,7 @@ pub(crate) mod limits;
 pub(crate) mod lists;
 pub(crate) mod log;
 pub(crate) mod nat;
+pub(crate) mod nat64;
 pub(crate) mod objects;
 pub(crate) mod radius;
 pub(crate) mod replication;

@@ -19,19 +19,125 @@ use tidegate_rules::{
 
 /// Keywords that `address` accepts in addition to pool names.
 pub(crate) const KEYWORD_KEEP: &str = "keep";
-const KEYWORD_GROUP: &str = "group";
+pub(crate) const KEYWORD_GROUP: &str = "group";
 pub(crate) const KEYWORD_INTERFACE: &str = "interface";
 
-/// Returns the NAT pools, the source NAT entries, and the byte offset of each source NAT entry.
+const ADDRESS_HELP: &str = "set `address` to \"group\" (the virtual address of a [[group]]), \"interface\" (the \
+    address of the outgoing interface), the name of a [[nat_pool]], or \"keep\" (no NAT)";
+
+/// The public addresses among which `address` chooses, in `[[source_nat]]` and `[[nat64]]`.
+pub(crate) struct PublicAddresses<'a> {
+    groups: &'a [RedundancyGroup],
+    /// Each pool, with the byte offset of its name.
+    pools: Vec<(usize, NatPool)>,
+    pool_index_by_name: IndexByName,
+    used_pools: BTreeSet<u16>,
+}
+
+impl<'a> PublicAddresses<'a> {
+    /// Parses the NAT pools.
+    pub(crate) fn parse(
+        root: &TomlSection<'_>,
+        groups: &'a [RedundancyGroup],
+        client_prefixes: &[IpNet],
+        r: &mut DiagnosticCollector<'_>,
+    ) -> PublicAddresses<'a> {
+        let mut pool_index_by_name = IndexByName::new();
+        let pools = parse_pools(root, &mut pool_index_by_name, client_prefixes, r);
+        PublicAddresses { groups, pools, pool_index_by_name, used_pools: BTreeSet::new() }
+    }
+
+    pub(crate) fn is_full_cone(&self, pool: u16) -> bool {
+        self.pools.get(usize::from(pool)).is_some_and(|(_, pool)| pool.full_cone)
+    }
+
+    /// Resolves `text`, the value of `address` at byte offset `offset`.
+    pub(crate) fn resolve(
+        &mut self,
+        section: &TomlSection<'_>,
+        (offset, text): (usize, &str),
+        usage_help: &str,
+        r: &mut DiagnosticCollector<'_>,
+    ) -> Option<SourceNatAddress> {
+        let pools: &IndexByName = &self.pool_index_by_name;
+        match text {
+            KEYWORD_KEEP => return Some(SourceNatAddress::Keep),
+            KEYWORD_GROUP => {
+                let has_v4 = |group: &RedundancyGroup| {
+                    group.virtual_addresses.iter().any(|(_, address)| address.is_ipv4())
+                };
+                if !self.groups.iter().any(has_v4) {
+                    let message = format!(
+                        "{} translates to a virtual address (`address = \"group\"`), but no redundancy group \
+                     has an IPv4 address",
+                        section.diagnostic_label
+                    );
+                    let help = "add a [[group]], for example with `id = 1` and `addresses = { outside = \
+                     \"192.0.2.1\" }`";
+                    r.report_missing_if_fully_parsed(offset, message, help.to_string());
+                }
+                return Some(SourceNatAddress::Group);
+            }
+            KEYWORD_INTERFACE => return Some(SourceNatAddress::Interface),
+            _ => {}
+        }
+        if let Some(pool) = pools.get(text) {
+            self.used_pools.insert(*pool as u16);
+            return Some(SourceNatAddress::Pool(*pool as u16));
+        }
+        let known = pools.keys().map(|name| &**name).chain([KEYWORD_KEEP, KEYWORD_GROUP, KEYWORD_INTERFACE]);
+        let help = match closest_name_with_budget(text, known, &mut r.suggestion_comparisons_left) {
+            Some(guess) => format!("did you mean \"{guess}\"?"),
+            None if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() => {
+                format!(
+                    "`address` takes a pool name, not an IP address: define a [[nat_pool]] with name = \
+                 \"outside\" and addresses = {text:?}, and write the pool's name here"
+                )
+            }
+            None => usage_help.to_string(),
+        };
+        r.report_missing_if_fully_parsed(
+            offset,
+            format!("there is no pool {}", quote_for_message(text)),
+            help,
+        );
+        None
+    }
+
+    /// Returns the pools, and warns about those that no entry has used, or for which no node answers ARP.
+    pub(crate) fn into_pools(self, r: &mut DiagnosticCollector<'_>) -> Vec<NatPool> {
+        let PublicAddresses { groups, pools, used_pools, .. } = self;
+        for ((offset, pool), _) in pools.iter().zip(0_u16..).filter(|(_, index)| !used_pools.contains(index))
+        {
+            r.warn(*offset, format!("no [[source_nat]] uses the pool `{}`", pool.name), None);
+        }
+        for (offset, pool) in &pools {
+            // A site without groups has its prefixes routed to it.
+            let hosts: Vec<_> = pool
+                .addresses
+                .iter()
+                .copied()
+                .filter(|it| it.prefix_len() == 32 || !groups.is_empty())
+                .collect();
+            warn_non_virtual_public_addresses(
+                *offset,
+                &format!("the pool `{}`", pool.name),
+                &hosts,
+                groups,
+                r,
+            );
+        }
+        pools.into_iter().map(|(_, pool)| pool).collect()
+    }
+}
+
+/// Returns the source NAT entries, and the byte offset of each.
 pub(crate) fn parse_source_nat(
     root: &TomlSection<'_>,
     objects: &mut PolicyObjects<'_>,
-    groups: &[RedundancyGroup],
-    client_prefixes: &[IpNet],
+    public: &mut PublicAddresses<'_>,
     r: &mut DiagnosticCollector<'_>,
-) -> (Vec<NatPool>, Vec<SourceNat>, Vec<usize>) {
-    let mut names = IndexByName::new();
-    let pools = parse_pools(root, &mut names, client_prefixes, r);
+) -> (Vec<SourceNat>, Vec<usize>) {
     let sections = open_named_tables(
         root,
         "source_nat",
@@ -40,17 +146,16 @@ pub(crate) fn parse_source_nat(
         &mut IndexByName::new(),
         r,
     );
-    let mut used_pools = BTreeSet::new();
     let (mut entries, mut offsets) = (Vec::new(), Vec::new());
     for (section, name) in sections {
         section.description(r);
         let [from, to] = ["from", "to"].map(|key| parse_zone_or_any(&section, key, objects, r));
         let [source, destination] =
             ["source", "destination"].map(|key| parse_addresses_or_any(&section, key, objects, r));
-        let address = parse_nat_address(&section, &names, groups, r);
-        if let Some(SourceNatAddress::Pool(pool)) = address {
-            used_pools.insert(pool);
-        }
+        let address = section
+            .require("address", ADDRESS_HELP, r)
+            .and_then(|_| section.string_with_offset("address", r))
+            .and_then(|value| public.resolve(&section, value, ADDRESS_HELP, r));
         let (Some(name), Some(from), Some(to)) = (name, from, to) else { continue };
         let (Some(source), Some(destination), Some(address)) = (source, destination, address) else {
             continue;
@@ -58,21 +163,12 @@ pub(crate) fn parse_source_nat(
         entries.push(SourceNat { name, from, to, source, destination, address });
         offsets.push(section.header_offset);
     }
-    for ((offset, pool), _) in pools.iter().zip(0_u16..).filter(|(_, index)| !used_pools.contains(index)) {
-        r.warn(*offset, format!("no [[source_nat]] uses the pool `{}`", pool.name), None);
-    }
-    for (offset, pool) in &pools {
-        // A site without groups has its prefixes routed to it.
-        let hosts: Vec<_> =
-            pool.addresses.iter().copied().filter(|it| it.prefix_len() == 32 || !groups.is_empty()).collect();
-        warn_non_virtual_public_addresses(*offset, &format!("the pool `{}`", pool.name), &hosts, groups, r);
-    }
-    (pools.into_iter().map(|(_, pool)| pool).collect(), entries, offsets)
+    (entries, offsets)
 }
 
 /// Warns about source NAT entries that never match because their source or destination is IPv6-only, and
-/// about entries that have no public address to use. `file` must be free of errors. `offsets` holds the byte
-/// offset of each entry.
+/// about those and NAT64 entries that have no public address to use. `file` must be free of errors. `offsets`
+/// holds the byte offset of each source NAT entry.
 pub(crate) fn check_source_nat(file: &PolicyFile, offsets: &[usize], r: &mut DiagnosticCollector<'_>) {
     let is_v6 = |address: &AddressRef| {
         file.address_prefixes(address)
@@ -85,8 +181,10 @@ pub(crate) fn check_source_nat(file: &PolicyFile, offsets: &[usize], r: &mut Dia
     let has_free_address = file.nat_uses_interface_addresses()
         || virtual_addresses
             .any(|(_, address)| matches!(address, IpAddr::V4(v4) if !used_prefixes.covers((*v4).into())));
-    for (nat, offset) in file.source_nat.iter().zip(offsets) {
-        if [&nat.source, &nat.destination].iter().any(|side| side.iter().all(is_v6)) {
+    let offsets = offsets.iter().chain(file.nat64.iter().map(|entry| &entry.text_offset));
+    for ((table, nat), offset) in file.source_translations().zip(offsets) {
+        if table == "source_nat" && [&nat.source, &nat.destination].iter().any(|side| side.iter().all(is_v6))
+        {
             let message = format!(
                 "source_nat `{}` never matches: its source or destination has only IPv6 addresses",
                 nat.name
@@ -98,7 +196,7 @@ pub(crate) fn check_source_nat(file: &PolicyFile, offsets: &[usize], r: &mut Dia
             );
         } else if nat.address == SourceNatAddress::Group && !has_free_address {
             let message = format!(
-                "source_nat `{}` has no public address to use, so its traffic is dropped. Every IPv4 \
+                "{table} `{}` has no public address to use, so its traffic is dropped. Every IPv4 \
                  virtual address is already used by a NAT pool or [[static_nat]]",
                 nat.name
             );
@@ -214,56 +312,6 @@ pub(crate) fn parse_addresses_or_any(
         None => Some(vec![AddressRef::Any]),
         Some(_) => objects.parse_addresses(section, key, r),
     }
-}
-
-/// Parses `address`, which selects the translated source address.
-fn parse_nat_address(
-    section: &TomlSection<'_>,
-    pools: &IndexByName,
-    groups: &[RedundancyGroup],
-    r: &mut DiagnosticCollector<'_>,
-) -> Option<SourceNatAddress> {
-    let usage_help = "set `address` to \"group\" (the virtual address of a [[group]]), \"interface\" (the \
-                 address of the outgoing interface), the name of a [[nat_pool]], or \"keep\" (no NAT)";
-    section.require("address", usage_help, r)?;
-    let (offset, text) = section.string_with_offset("address", r)?;
-    match text {
-        KEYWORD_KEEP => return Some(SourceNatAddress::Keep),
-        KEYWORD_GROUP => {
-            let has_v4 = |group: &RedundancyGroup| {
-                group.virtual_addresses.iter().any(|(_, address)| address.is_ipv4())
-            };
-            if !groups.iter().any(has_v4) {
-                let message = format!(
-                    "{} translates to a virtual address (`address = \"group\"`), but no redundancy group \
-                     has an IPv4 address",
-                    section.diagnostic_label
-                );
-                let help = "add a [[group]], for example with `id = 1` and `addresses = { outside = \
-                     \"192.0.2.1\" }`";
-                r.report_missing_if_fully_parsed(offset, message, help.to_string());
-            }
-            return Some(SourceNatAddress::Group);
-        }
-        KEYWORD_INTERFACE => return Some(SourceNatAddress::Interface),
-        _ => {}
-    }
-    if let Some(pool) = pools.get(text) {
-        return Some(SourceNatAddress::Pool(*pool as u16));
-    }
-    let known = pools.keys().map(|name| &**name).chain([KEYWORD_KEEP, KEYWORD_GROUP, KEYWORD_INTERFACE]);
-    let help = match closest_name_with_budget(text, known, &mut r.suggestion_comparisons_left) {
-        Some(guess) => format!("did you mean \"{guess}\"?"),
-        None if text.parse::<IpAddr>().is_ok() || text.parse::<IpNet>().is_ok() => {
-            format!(
-                "`address` takes a pool name, not an IP address: define a [[nat_pool]] with name = \
-                 \"outside\" and addresses = {text:?}, and write the pool's name here"
-            )
-        }
-        None => usage_help.to_string(),
-    };
-    r.report_missing_if_fully_parsed(offset, format!("there is no pool {}", quote_for_message(text)), help);
-    None
 }
 
 /// Warns about public addresses that are not virtual addresses. No node answers ARP for such an address, so

@@ -10,6 +10,8 @@ mod limits;
 mod lists;
 mod mistakes;
 mod nat;
+mod nat64;
+mod nat64_model;
 mod oracle;
 mod precedence;
 mod ranges;

@@ -6,7 +6,7 @@ use super::frame::{SimSegment, flow_tuple};
 use super::oracle::{SessionViolation, TIMING_TOLERANCE_US};
 use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
-use tidegate_dataplane::addr::proto;
+use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{SessionEvent, SessionEventKind, SessionFilter, SessionSnapshot};
 use tidegate_dataplane::route::PortId;
@@ -23,6 +23,11 @@ const REPLICATION_DEADLINE_US: u64 = 500_000;
 pub(super) const REVIVAL_GRACE_US: u64 = 3_000_000;
 
 impl SessionWorld {
+    /// Returns the number of the flow whose client sends packets with a session's original `tuple`.
+    pub(super) fn flow_of(&self, tuple: &Tuple) -> Option<usize> {
+        self.flows_by_tuple.get(&flow_tuple(tuple)).copied()
+    }
+
     /// Records and checks a session event from the node at index `node_index`.
     pub(super) fn on_session_event(
         &mut self,
@@ -33,7 +38,7 @@ impl SessionWorld {
         if self.unchecked_frames.is_some() {
             return Ok(());
         }
-        let flow = flow_tuple(&event.tuple).and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+        let flow = self.flow_of(&event.tuple);
         let now = self.time.now;
         match event.kind {
             SessionEventKind::Created
@@ -260,8 +265,7 @@ impl SessionWorld {
     fn expiring_sessions(&self) -> BTreeSet<SessionId> {
         // A session that is used again after its timeout can be briefly present on one node and absent on
         // another.
-        let flow_of =
-            |s: &SessionSnapshot| self.flows_by_tuple.get(&flow_tuple(&s.directions[0].tuple)?).copied();
+        let flow_of = |s: &SessionSnapshot| self.flow_of(&s.directions[0].tuple);
         let was_just_revived =
             |f: usize| self.oracle.revived_at.get(&f).is_some_and(|at| at + REVIVAL_GRACE_US > self.time.now);
         let is_expiring = |s: &SessionSnapshot| {
@@ -344,8 +348,7 @@ impl SessionWorld {
         let mut lingering = BTreeSet::new();
         for node_index in self.running_nodes() {
             for session in self.node_sessions(node_index).iter().filter(|s| s.state == State::Established) {
-                let flow = flow_tuple(&session.directions[0].tuple)
-                    .and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+                let flow = self.flow_of(&session.directions[0].tuple);
                 // Skip flows that were reopened with the same ports. Nodes that missed the reopening mistake
                 // them for the earlier connection.
                 let flow = flow.filter(|flow| self.flows[*flow].connection_number == 1);
@@ -379,8 +382,7 @@ impl SessionWorld {
         let Some(node_index) = self.running_nodes().first().copied() else { return };
         let expiring = self.expiring_sessions();
         let sessions = self.node_sessions(node_index);
-        let flow_of =
-            |s: &SessionSnapshot| self.flows_by_tuple.get(&flow_tuple(&s.directions[0].tuple)?).copied();
+        let flow_of = |s: &SessionSnapshot| self.flow_of(&s.directions[0].tuple);
         // A closed session with the flow's tuple says nothing about the next connection on that tuple.
         let is_open =
             |s: &&SessionSnapshot| matches!(s.state, State::OneWay | State::Replied | State::Established);

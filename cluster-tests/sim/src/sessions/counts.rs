@@ -75,6 +75,8 @@ counts! {
     sessions_cleared: 1_500,
     /// NAT sessions, counted once per check.
     nat_sessions: 1_000_000,
+    /// Packets that NAT64 has delivered to IPv6 clients.
+    nat64_replies: 10_000,
     /// Sessions that ended because a later session has the same NAT tuple.
     nat_collisions: 0,
     /// Sessions that were briefly seen without an owner.

@@ -1,7 +1,6 @@
 //! Fault injection, operator actions and recovery in the session simulation.
 
 use super::flows::FlowKind;
-use super::frame::flow_tuple;
 use super::node::SessionSimNode;
 use super::oracle::SessionViolation;
 use super::routing::SimRouting;
@@ -60,8 +59,7 @@ impl SessionWorld {
         // Sessions that only this node stored are lost, whichever node created them. Their flows may continue
         // on an older session.
         for lost in sessions.iter().filter(|s| !surviving.contains(&s.id)) {
-            let flow = flow_tuple(&lost.directions[0].tuple)
-                .and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+            let flow = self.flow_of(&lost.directions[0].tuple);
             flow.into_iter().for_each(|flow| _ = self.oracle.created_at.remove(&flow));
         }
         self.drop_links(node_index);

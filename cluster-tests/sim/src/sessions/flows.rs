@@ -164,9 +164,13 @@ impl SimFlow {
             Some(UplinkLayout::SharedZone) | None => Some(DESTINATION_NAT_NETWORKS[0]),
         };
         let server_addr: [u8; 4] = public_network.map_or(server, |[a, b, c]| [a, b, c, server[3]]);
+        let mut client: [u8; 4] = host(1);
+        if plan.uses_nat64() && number.is_multiple_of(5) {
+            client[0] = super::frame::IPV6_CLIENT_NETWORK;
+        }
         let tuple = FlowTuple {
             protocol: kind.protocol(),
-            client: (host(1), port),
+            client: (client, port),
             server: (server_addr, kind.server_port()),
         };
         let total_steps = if kind.is_long_lived() { u32::MAX } else { rng.range(2, 9) as u32 };

@@ -1,5 +1,6 @@
 //! Builds and parses the frames of the simulated hosts, independently of the product's packet code.
 
+use std::net::Ipv6Addr;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::route::PortId;
 
@@ -8,6 +9,13 @@ pub(super) const CLIENT_SIDE: PortId = PortId(0);
 pub(super) const SERVER_SIDE: PortId = PortId(1);
 /// The additional interface in runs with two uplinks. It faces the clients or the servers.
 pub(super) const SECOND_UPLINK: PortId = PortId(2);
+
+/// The first byte of the addresses of the clients that use NAT64.
+pub(super) const IPV6_CLIENT_NETWORK: u8 = 11;
+/// Both prefixes have 96 bits.
+pub(super) const IPV6_CLIENT_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0);
+pub(super) const NAT64_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x64, 0, 0, 0, 0, 0, 0);
+const UDP_HEADER_AND_NUMBER_LEN: u16 = 10;
 
 /// The TTL with which the hosts and the nodes send their own packets.
 const INITIAL_TTL: u8 = 64;
@@ -75,8 +83,14 @@ fn fold_checksum(mut sum: u32) -> [u8; 2] {
     (!(sum as u16)).to_be_bytes()
 }
 
+/// Returns true for a client that uses NAT64. Between it and the nodes, its flows are IPv6: each address of a
+/// [`FlowTuple`] follows a prefix.
+pub(super) fn is_ipv6_client(address: [u8; 4]) -> bool {
+    address[0] == IPV6_CLIENT_NETWORK
+}
+
 /// Builds a frame as a node receives it on `port`. `from_client` means from the client to the server. The flow number
-/// goes into the IPv4 identification field, which no node modifies.
+/// goes where no node modifies it: into the urgent pointer of TCP, or between the header and the payload of UDP.
 pub(super) fn build(
     port: PortId,
     flow_index: usize,
@@ -85,41 +99,52 @@ pub(super) fn build(
     segment: &SimSegment,
 ) -> Vec<u8> {
     let (from, to) = if from_client { (tuple.client, tuple.server) } else { (tuple.server, tuple.client) };
-    let l4_header_len = if tuple.protocol == TCP { 20 } else { 8 };
-    let total_len = 20 + l4_header_len + segment.len;
-    let mut out = Vec::with_capacity(14 + usize::from(total_len));
+    let l4_len: u16 = segment.len + if tuple.protocol == TCP { 20 } else { UDP_HEADER_AND_NUMBER_LEN };
+    let mut out = Vec::with_capacity(54 + usize::from(l4_len));
     out.extend(port_mac(port));
     out.extend(next_hop_mac(port));
-    out.extend([8, 0, 0x45, 0]);
-    out.extend(total_len.to_be_bytes());
-    out.extend((flow_index as u16).to_be_bytes());
-    out.extend([0x40, 0, INITIAL_TTL, tuple.protocol, 0, 0]);
-    out.extend(from.0);
-    out.extend(to.0);
-    let sum = fold_checksum(sum16(&out[14..34]));
-    out[24..26].copy_from_slice(&sum);
+    let addresses_offset: usize = if is_ipv6_client(from.0) {
+        out.extend([0x86, 0xdd, 0x60, 0, 0, 0]);
+        out.extend(l4_len.to_be_bytes());
+        out.extend([tuple.protocol, INITIAL_TTL]);
+        for (prefix, address) in [(IPV6_CLIENT_PREFIX, from.0), (NAT64_PREFIX, to.0)] {
+            out.extend(&prefix.octets()[..12]);
+            out.extend(address);
+        }
+        22
+    } else {
+        out.extend([8, 0, 0x45, 0]);
+        out.extend((20 + l4_len).to_be_bytes());
+        out.extend([0, 0, 0x40, 0, INITIAL_TTL, tuple.protocol, 0, 0]);
+        out.extend(from.0);
+        out.extend(to.0);
+        let sum = fold_checksum(sum16(&out[14..34]));
+        out[24..26].copy_from_slice(&sum);
+        26
+    };
+    let l4_offset: usize = out.len();
     out.extend(from.1.to_be_bytes());
     out.extend(to.1.to_be_bytes());
     let checksum_offset = if tuple.protocol == TCP {
         out.extend(segment.seq.to_be_bytes());
         out.extend(segment.ack.to_be_bytes());
-        out.extend([0x50, segment.flags, 0xea, 0x60, 0, 0, 0, 0]);
-        34 + 16
+        out.extend([0x50, segment.flags, 0xea, 0x60, 0, 0]);
+        l4_offset + 16
     } else {
-        out.extend((8 + segment.len).to_be_bytes());
+        out.extend(l4_len.to_be_bytes());
         out.extend([0, 0]);
-        34 + 6
+        l4_offset + 6
     };
-    out.resize(14 + usize::from(total_len), 0x5a);
-    let pseudo = sum16(&out[26..34]) + u32::from(tuple.protocol) + u32::from(total_len - 20);
-    let sum = fold_checksum(pseudo + sum16(&out[34..]));
+    out.extend((flow_index as u16).to_be_bytes());
+    out.resize(l4_offset + usize::from(l4_len), 0x5a);
+    let sum = fold_checksum(sum16(&out[addresses_offset..]) + u32::from(tuple.protocol) + u32::from(l4_len));
     out[checksum_offset..checksum_offset + 2].copy_from_slice(&sum);
     out
 }
 
 /// A parsed frame that a node has forwarded or dropped.
 pub(super) struct ParsedFrame {
-    /// The flow number, from the IPv4 identification field.
+    /// The flow number.
     pub(super) flow: usize,
     /// The tuple in the frame, after any NAT.
     pub(super) tuple: FlowTuple,
@@ -132,22 +157,30 @@ pub(super) fn parse(bytes: &[u8]) -> Option<ParsedFrame> {
     let read_u16 = |at: usize| Some(u16::from_be_bytes(bytes.get(at..at + 2)?.try_into().ok()?));
     let read_u32 = |at: usize| Some(u32::from_be_bytes(bytes.get(at..at + 4)?.try_into().ok()?));
     let read_addr = |at: usize| <[u8; 4]>::try_from(bytes.get(at..at + 4)?).ok();
-    let (total_len, protocol) = (read_u16(16)?, *bytes.get(23)?);
-    let (from, to) = ((read_addr(26)?, read_u16(34)?), (read_addr(30)?, read_u16(36)?));
+    let (l4, l4_len, protocol, [src, dst]): (usize, u16, u8, [usize; 2]) = match is_ipv6(bytes) {
+        true => (54, read_u16(18)?, *bytes.get(20)?, [34, 50]),
+        false => (34, read_u16(16)?.checked_sub(20)?, *bytes.get(23)?, [26, 30]),
+    };
+    let (from, to) = ((read_addr(src)?, read_u16(l4)?), (read_addr(dst)?, read_u16(l4 + 2)?));
     let segment = match protocol {
         TCP => SimSegment {
-            flags: *bytes.get(47)?,
-            seq: read_u32(38)?,
-            ack: read_u32(42)?,
-            len: total_len.checked_sub(20 + 4 * u16::from(*bytes.get(46)? >> 4))?,
+            flags: *bytes.get(l4 + 13)?,
+            seq: read_u32(l4 + 4)?,
+            ack: read_u32(l4 + 8)?,
+            len: l4_len.checked_sub(4 * u16::from(*bytes.get(l4 + 12)? >> 4))?,
         },
-        UDP => SimSegment::datagram(total_len.checked_sub(28)?),
+        UDP => SimSegment::datagram(l4_len.checked_sub(UDP_HEADER_AND_NUMBER_LEN)?),
         _ => return None,
     };
+    let flow: usize = read_u16(l4 + if protocol == TCP { 18 } else { 8 })?.into();
     let from_client = to.0[1] == 2;
     let (client, server) = if from_client { (from, to) } else { (to, from) };
     let tuple = FlowTuple { protocol, client, server };
-    Some(ParsedFrame { flow: usize::from(read_u16(18)?), tuple, from_client, segment })
+    Some(ParsedFrame { flow, tuple, from_client, segment })
+}
+
+fn is_ipv6(bytes: &[u8]) -> bool {
+    bytes.get(12) == Some(&0x86)
 }
 
 /// Returns the interface by which a transmitted frame left, from its source MAC address.
@@ -157,12 +190,14 @@ pub(super) fn egress_port(bytes: &[u8]) -> PortId {
 
 /// Returns true if a transmitted frame is a TCP reset that the node generated. A forwarded frame has a lower TTL.
 pub(super) fn is_generated_reset(bytes: &[u8]) -> bool {
-    bytes.get(22) == Some(&INITIAL_TTL) && parse(bytes).is_some_and(|frame| frame.segment.has_flag(RST))
+    bytes.get(if is_ipv6(bytes) { 21 } else { 22 }) == Some(&INITIAL_TTL)
+        && parse(bytes).is_some_and(|frame| frame.segment.has_flag(RST))
 }
 
-/// Converts a session tuple of either direction to client/server form. Returns `None` for IPv6.
-pub(super) fn flow_tuple(tuple: &Tuple) -> Option<FlowTuple> {
-    let (src, dst) = ((tuple.src.to_v4()?, tuple.src_port), (tuple.dst.to_v4()?, tuple.dst_port));
+/// Converts a session tuple of either direction to client/server form.
+pub(super) fn flow_tuple(tuple: &Tuple) -> FlowTuple {
+    let [src, dst] = [(tuple.src, tuple.src_port), (tuple.dst, tuple.dst_port)]
+        .map(|(address, port)| ((address.0 as u32).to_be_bytes(), port));
     let (client, server) = if src.0[1] == 1 { (src, dst) } else { (dst, src) };
-    Some(FlowTuple { protocol: tuple.protocol, client, server })
+    FlowTuple { protocol: tuple.protocol, client, server }
 }

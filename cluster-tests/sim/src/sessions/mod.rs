@@ -253,8 +253,7 @@ impl SessionWorld {
         self.run_until(self.time.now + 500_000)?;
         for node_index in 0..self.machines.len() {
             if let Some(session) = self.node_sessions(node_index).first() {
-                let flow = frame::flow_tuple(&session.directions[0].tuple);
-                let flow = flow.and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+                let flow = self.flow_of(&session.directions[0].tuple);
                 let message = format!(
                     "node {} still holds {}, idle for {} ms",
                     node_index + 1,

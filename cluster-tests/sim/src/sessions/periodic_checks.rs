@@ -60,18 +60,14 @@ impl SessionWorld {
             let is_released: bool = matches!(s.state, State::Closed | State::Reset)
                 && (self.plan.has_virtual_nat_address || s.idle_ms > 9_000);
             let has_closed = || {
-                let flow =
-                    flow_tuple(&s.directions[0].tuple).and_then(|tuple| self.flows_by_tuple.get(&tuple));
-                flow.is_some_and(|flow| self.oracle.closed_flows.contains(flow))
+                self.flow_of(&s.directions[0].tuple)
+                    .is_some_and(|flow| self.oracle.closed_flows.contains(&flow))
             };
             s.remaining_ms != Some(0) && !is_released && !(self.is_in_long_fault && has_closed())
         };
         for session in tables.values().flatten().filter(uses_nat).filter(needs_nat_tuple) {
             let [original, reply] = session.directions.map(|direction| flow_tuple(&direction.tuple));
-            reply
-                .zip(original)
-                .into_iter()
-                .for_each(|(tuple, flow)| _ = flows_by_nat_tuple.entry(tuple).or_default().insert(flow));
+            flows_by_nat_tuple.entry(reply).or_default().insert(original);
         }
         self.counts.nat_sessions += flows_by_nat_tuple.len() as u64;
         let now = self.time.now;
@@ -111,7 +107,7 @@ impl SessionWorld {
         let added = current.iter().filter(|(id, _)| !before.contains_key(id)).map(|s| (s, "has"));
         let removed = before.iter().filter(|(id, _)| !current.contains_key(id)).map(|s| (s, "is without"));
         for ((id, tuple), change) in added.chain(removed) {
-            let flow = flow_tuple(tuple).and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+            let flow = self.flow_of(tuple);
             self.log(flow, || format!("node {} {change} {id}", node_index + 1));
         }
     }
@@ -123,8 +119,7 @@ impl SessionWorld {
         node_index: usize,
         sessions: &[SessionSnapshot],
     ) -> Result<(), SessionViolation> {
-        let flow_of =
-            |s: &SessionSnapshot| self.flows_by_tuple.get(&flow_tuple(&s.directions[0].tuple)?).copied();
+        let flow_of = |s: &SessionSnapshot| self.flow_of(&s.directions[0].tuple);
         let stored: BTreeSet<usize> = sessions.iter().filter_map(flow_of).collect();
         for ((flow, forwarder), at) in &self.oracle.last_forwarded {
             if at + self.flows[*flow].kind.guaranteed_timeout_us() < self.time.now {
@@ -207,8 +202,7 @@ impl SessionWorld {
         });
         removed.retain(|id, _| !owned.contains_key(id));
         let Some((id, last_packet_at)) = reappeared else { return Ok(()) };
-        let flow = sessions.iter().find(|s| s.id == *id).and_then(|s| flow_tuple(&s.directions[0].tuple));
-        let flow = flow.and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+        let flow = sessions.iter().find(|s| s.id == *id).and_then(|s| self.flow_of(&s.directions[0].tuple));
         let (node_id, idle_ms) = (node_index + 1, now - last_packet_at);
         let message = format!(
             "node {node_id} had ended {id}, and holds it again, with its last packet {idle_ms} ms ago"
@@ -248,8 +242,7 @@ impl SessionWorld {
             let since = self.oracle.orphaned_since.get(&session.id).copied().unwrap_or(self.time.now);
             orphans.insert(session.id, since);
             if since + self.max_orphan_time_us() < self.time.now {
-                let flow = flow_tuple(&session.directions[0].tuple)
-                    .and_then(|tuple| self.flows_by_tuple.get(&tuple).copied());
+                let flow = self.flow_of(&session.directions[0].tuple);
                 let storing_nodes =
                     tables.iter().filter(|(_, stored)| stored.iter().any(|s| s.id == session.id));
                 let storing_nodes: Vec<usize> = storing_nodes.map(|(node_index, _)| node_index + 1).collect();

@@ -157,6 +157,11 @@ impl SessionSimPlan {
         };
     }
 
+    /// Returns true if some clients have only IPv6. NAT64 needs the newest format.
+    pub(super) fn uses_nat64(&self) -> bool {
+        self.uses_nat && self.has_repair && self.format == Format::NEWEST
+    }
+
     pub(super) fn uplink_layout(&self) -> Option<UplinkLayout> {
         self.uplinks.map(|uplinks| uplinks.layout)
     }

@@ -2,7 +2,9 @@
 //! different order, so that the numeric IDs of the names differ between nodes.
 
 use super::flows::FlowKind;
-use super::frame::{CLIENT_SIDE, SECOND_UPLINK, SERVER_SIDE, next_hop_mac, port_mac};
+use super::frame::{
+    CLIENT_SIDE, IPV6_CLIENT_PREFIX, NAT64_PREFIX, SECOND_UPLINK, SERVER_SIDE, next_hop_mac, port_mac,
+};
 use super::plan::SessionSimPlan;
 use super::uplinks::{DESTINATION_NAT_NETWORKS, SOURCE_NAT_ADDRESSES, UplinkLayout, UplinkPlan};
 use std::net::Ipv4Addr;
@@ -72,6 +74,13 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
         ));
         out.push_str(if plan.sends_resets && kind.is_tcp() { "tcp_rst = true\n" } else { "" });
     }
+    let nat64 = |zone: &str, pool: &str| match plan.uses_nat64() {
+        true => format!(
+            "[[nat64]]\nname = \"{pool}\"\nfrom = \"outside\"\nto = \"{zone}\"\nprefix = \"{NAT64_PREFIX}/96\"\n\
+             address = \"{pool}\"\n"
+        ),
+        false => String::new(),
+    };
     if has_second_zone {
         out.push_str("[[zone]]\nname = \"second\"\n");
         for (zone, address) in ["inside", "second"].into_iter().zip(SOURCE_NAT_ADDRESSES.map(Ipv4Addr::from))
@@ -80,6 +89,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
                 "[[nat_pool]]\nname = \"pool-{zone}\"\naddresses = \"{address}\"\n\
                  [[source_nat]]\nname = \"to-{zone}\"\nto = \"{zone}\"\naddress = \"pool-{zone}\"\n"
             ));
+            out.push_str(&nat64(zone, &format!("pool-{zone}")));
         }
     } else if plan.uses_nat {
         // Traffic to one of the servers is exempt from source NAT.
@@ -89,6 +99,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
              [[source_nat]]\nname = \"shared\"\nfrom = \"outside\"\naddress = \"shared\"\n",
             Ipv4Addr::from(SOURCE_NAT_ADDRESSES[0])
         ));
+        out.push_str(&nat64("any", "shared"));
         let networks: usize = if plan.uplink_layout() == Some(UplinkLayout::PortForwards) { 2 } else { 1 };
         for [a, b, c] in DESTINATION_NAT_NETWORKS.into_iter().take(networks) {
             for server in 1..4 {
@@ -138,14 +149,14 @@ pub(super) fn build_routes(
                 backups.extend(hops.drain(1..).map(|hop| BackupHop { hop, preferred_source: None }));
             }
         }
-        let prefix = format!("10.{net}.0.0/16").parse().map_err(|e| format!("{e}"))?;
-        builder.add_route(prefix, Route::Via(hops));
-        if !backups.is_empty() {
-            builder.add_route_details(
-                TableId::MAIN,
-                prefix,
-                RouteDetails { backups, ..RouteDetails::default() },
-            );
+        let ipv6_clients: Option<String> = (id == CLIENT_SIDE).then(|| format!("{IPV6_CLIENT_PREFIX}/96"));
+        for prefix in [format!("10.{net}.0.0/16")].into_iter().chain(ipv6_clients) {
+            let prefix = prefix.parse().map_err(|e| format!("{e}"))?;
+            builder.add_route(prefix, Route::Via(hops.clone()));
+            if !backups.is_empty() {
+                let details = RouteDetails { backups: backups.clone(), ..RouteDetails::default() };
+                builder.add_route_details(TableId::MAIN, prefix, details);
+            }
         }
     }
     Ok(Arc::new(builder.build()))

@@ -1,7 +1,6 @@
 //! Invariants that judge a repair by what the hosts experience, because the nodes can agree on a wrong result.
 
 use super::flows::FlowKind;
-use super::frame::flow_tuple;
 use super::oracle::SessionViolation;
 use super::world::SessionWorld;
 use tidegate_dataplane::engine::SessionSnapshot;
@@ -10,9 +9,8 @@ use tidegate_dataplane::session::State;
 impl SessionWorld {
     /// Returns the node's sessions, each with its flow.
     pub(super) fn sessions_by_flow(&self, node_index: usize) -> Vec<(usize, SessionSnapshot)> {
-        let with_flow = |session: SessionSnapshot| {
-            Some((*self.flows_by_tuple.get(&flow_tuple(&session.directions[0].tuple)?)?, session))
-        };
+        let with_flow =
+            |session: SessionSnapshot| Some((self.flow_of(&session.directions[0].tuple)?, session));
         self.node_sessions(node_index).into_iter().filter_map(with_flow).collect()
     }
 

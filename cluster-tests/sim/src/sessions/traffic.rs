@@ -269,6 +269,7 @@ impl SessionWorld {
         if !self.check_delivery(flow_index, &tuple, from_client)? {
             return Ok(());
         }
+        self.counts.nat64_replies += u64::from(frame::is_ipv6_client(tuple.client.0));
         let now = self.time.now;
         let flow = &mut self.flows[flow_index];
         let had_failed = flow.failed_at.is_some();

@@ -142,11 +142,7 @@ impl SessionWorld {
             let Some(node) = self.machines[node_index].node.as_ref() else { continue };
             let outage_ms: u64 = (self.time.now - node.routes_changed_at) / 1_000;
             for session in self.node_sessions(node_index) {
-                let [Some(original), Some(reply)] =
-                    session.directions.map(|direction| flow_tuple(&direction.tuple))
-                else {
-                    continue;
-                };
+                let [original, reply] = session.directions.map(|direction| flow_tuple(&direction.tuple));
                 let Some(flow) = self.flows_by_tuple.get(&original).copied() else { continue };
                 // The margin covers the imprecise creation time of a replica.
                 let predates_outage: bool = session.duration_ms > outage_ms + 500;

@@ -2,6 +2,7 @@
 
 use super::egress::request_neighbour_resolution;
 use super::ipsec::requires_ipsec;
+use super::nat64::has_source_in_prefix;
 use crate::addr::proto;
 use crate::drops::DropReason;
 use crate::engine::egress::EgressError;
@@ -43,7 +44,10 @@ impl Forwarder {
 
         let is_wrong_zone = hot.ingress_zones[error_dir] != ctx.zone
             && !state.router().is_relayed_to_local_tunnel(slot, error_dir, ctx);
-        if is_wrong_zone || ctx.packet.tuple.dst != error.quoted_tuple.src {
+        if is_wrong_zone
+            || ctx.packet.tuple.dst != error.quoted_tuple.src
+            || has_source_in_prefix(state, &ctx.packet)
+        {
             return unmatched;
         }
         if state.nat.is_nat_mismatch(&state.sessions, slot, error_dir, ctx) {
@@ -76,7 +80,8 @@ impl Forwarder {
         if ctx.packet.ttl <= 1 {
             return Verdict::Drop(DropReason::TtlExpired);
         }
-        if ctx.exceeds_mtu(&egress) {
+        // NAT64 truncates the error.
+        if ctx.exceeds_mtu(&egress) && !state.sessions.is_nat64(slot) {
             return Verdict::Drop(DropReason::TooBig);
         }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);

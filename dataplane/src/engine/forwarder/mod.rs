@@ -12,7 +12,7 @@
 //! | `syn_challenge` | Verifying the sources of SYNs during a flood |
 //! | `egress`, `send` | Egress selection, header rewriting and fragmentation ([`Transmitter`]) |
 //! | `nat`, `nat_ports`, `port_order` | Packets to public addresses, and NAT allocation for new flows ([`NatSelector`]) |
-//! | `prefix_nat` | IPv6 prefix translation |
+//! | `prefix_nat`, `nat64` | IPv6 prefix translation, and translation between IPv6 and IPv4 |
 //! | `uplink_loss` | Ending the sessions that have lost their path |
 //! | `reconnect` | A new connection with the ports of one that both endpoints have lost |
 //! | `icmp_errors` | ICMP errors related to a session |
@@ -42,6 +42,7 @@ mod logged_denials;
 mod multicast;
 mod multicast_peers;
 mod nat;
+mod nat64;
 mod nat_ports;
 mod new_flow;
 mod node_traffic;
@@ -77,6 +78,7 @@ use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
 use crate::engine::{EngineConfig, EngineError, PacketOutbox, ShardState, SynCookieSecret};
 use crate::fragment::FragmentCache;
 use crate::group::{ActiveGroups, VirtualAddresses};
+use siphasher::sip::SipHasher13;
 use std::sync::Arc;
 use tidegate_rules::GatewayListenConfig;
 
@@ -108,6 +110,8 @@ pub struct Forwarder {
     error_reply_limits: error_replies::ErrorReplyLimits,
     logged_denials: logged_denials::LoggedDenials,
     syn_cookie_secret: SynCookieSecret,
+    /// The state of the generator from which NAT64 takes the identifications of IPv4 packets.
+    ipv4_id_state: u64,
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
     multicast_first_sync: multicast::FirstSyncWait,
@@ -131,6 +135,7 @@ struct FlowDecider<'a> {
 struct Transmitter<'a> {
     outbox: &'a mut PacketOutbox,
     error_reply_limits: &'a mut error_replies::ErrorReplyLimits,
+    ipv4_id_state: &'a mut u64,
     /// An ICMP error may come from a group's address.
     virtual_addresses: &'a VirtualAddressState,
 }
@@ -148,8 +153,8 @@ impl Forwarder {
 
     #[inline(always)]
     fn transmitter(&mut self) -> Transmitter<'_> {
-        let Forwarder { outbox, error_reply_limits, virtual_addresses, .. } = self;
-        Transmitter { outbox, error_reply_limits, virtual_addresses }
+        let Forwarder { outbox, error_reply_limits, ipv4_id_state, virtual_addresses, .. } = self;
+        Transmitter { outbox, error_reply_limits, ipv4_id_state, virtual_addresses }
     }
 
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that
@@ -200,6 +205,8 @@ impl Forwarder {
             error_reply_limits: error_replies::ErrorReplyLimits::new(config.icmp_errors_per_s),
             logged_denials: logged_denials::LoggedDenials::default(),
             syn_cookie_secret: SynCookieSecret { key: config.hash_key, time_slot: 0 },
+            ipv4_id_state: SipHasher13::new_with_keys(config.hash_key[0], config.hash_key[1])
+                .hash(&config.shard_index.to_be_bytes()),
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),
             multicast_first_sync: multicast::FirstSyncWait::default(),

@@ -273,6 +273,9 @@ impl Forwarder {
         if let Some(drop_reason) = first_packet_drop_reason(state, ctx) {
             return Err(drop_reason);
         }
+        if super::nat64::has_source_in_prefix(state, &ctx.packet) {
+            return Err(DropReason::Nat64Refused);
+        }
         if state
             .policy()
             .is_some_and(|policy| state.router().paths().fails_reverse_path_check(policy, ctx, ctx.tuple.dst))

@@ -85,7 +85,7 @@ impl NatSelector<'_> {
         now: Now,
     ) -> Result<PostNatSourceAddress, DropReason> {
         use PostNatSourceAddress::{OneToOne, Shared, Unchanged};
-        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Ok(Unchanged) };
+        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.tuple.dst.is_v4()) else { return Ok(Unchanged) };
         // Hairpin NAT also needs source NAT, or the server would reply directly to the client on the same
         // link. Tunnels share an interface, but no link.
         let is_hairpin =
@@ -221,7 +221,9 @@ impl NatSelector<'_> {
         egress: &Egress,
         now: Now,
     ) -> Option<Tuple> {
-        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.packet.is_v4) else { return Some(ctx.tuple) };
+        let Some(nat) = state.nat.nat_rules().filter(|_| ctx.tuple.dst.is_v4()) else {
+            return Some(ctx.tuple);
+        };
         let params: NatFlowParams =
             NatFlowParams::predicted(state, &ctx.route_key(), &ctx.tuple, egress.zone?, egress.port);
         let nat_tuple = match self.select_nat_source(state, nat, ctx, &params, now).ok()? {
@@ -245,6 +247,11 @@ impl NatSelector<'_> {
         params: &NatFlowParams,
         now: Now,
     ) -> Result<PostNatSourceAddress, DropReason> {
+        if ctx.tuple.is_nat64() {
+            let entry = nat.nat64().first_match([ctx.zone, params.to_zone], ctx.packet.tuple.dst, &ctx.tuple);
+            let (_, address) = entry.ok_or(DropReason::Nat64Refused)?;
+            return self.resolve_nat_source(state, nat, address, &ctx.route_key(), params, now);
+        }
         if let Some(address) = params.alg_source {
             return Ok(if address == ctx.tuple.src {
                 PostNatSourceAddress::Unchanged

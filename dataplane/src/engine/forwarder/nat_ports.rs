@@ -95,7 +95,7 @@ impl NatSelector<'_> {
         let Tuple { dst, dst_port, .. } = ctx.packet.tuple;
         Some(PortRange {
             nat_tuple: Tuple { src: address, src_port: 0, ..ctx.tuple },
-            addressed: (dst, dst_port),
+            addressed: (dst.embedded_v4(), dst_port),
             ports,
             is_active_address,
         })

@@ -2,19 +2,19 @@
 //! so forwarding and `explain` run the same code. Each step is reported to an observer, which forwarding leaves
 //! empty.
 
-use super::FlowDecider;
+use super::{FlowDecider, nat64};
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::ShardState;
 use crate::engine::alg::PinholeMatch;
-use crate::engine::flow_steps::FlowStep;
+use crate::engine::flow_steps::{FlowStep, Nat64Refusal};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{PortId, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::time::Now;
-use tidegate_rules::{Action, Policy, PolicyDecision};
+use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
 
 /// A flow that has a route and that the policy permits.
 pub(super) struct PermittedFlow {
@@ -38,6 +38,7 @@ pub(super) enum Refusal {
     /// The packet is for a public NAT address: it is a ping of that address, a late reply, or unsolicited.
     NatAddress,
     VirtualAddress,
+    Nat64(Nat64Refusal),
     /// This kind of packet can only continue a flow.
     CannotOpen(DropReason),
     Unroutable(DropReason),
@@ -50,6 +51,7 @@ impl Refusal {
         match self {
             Refusal::NatAddress => DropReason::NatMismatch,
             Refusal::VirtualAddress => DropReason::VirtualAddress,
+            Refusal::Nat64(_) => DropReason::Nat64Refused,
             Refusal::CannotOpen(reason) | Refusal::Unroutable(reason) | Refusal::Silent(reason) => reason,
             Refusal::Denied(decision, _) if decision.is_address_blocked => DropReason::Blocked,
             Refusal::Denied(decision, _) if decision.action == Action::Reject => DropReason::PolicyReject,
@@ -60,7 +62,7 @@ impl Refusal {
 }
 
 impl FlowDecider<'_> {
-    /// Decides on a packet without a session. `ctx` has the tuple after destination NAT, and `addressed` is the
+    /// Decides on a packet without a session. `ctx` has the tuple after NAT64 and destination NAT, and `addressed` is the
     /// destination before any translation.
     #[inline]
     pub(super) fn decide_new_flow(
@@ -71,6 +73,7 @@ impl FlowDecider<'_> {
         now: Now,
         observe: impl FnMut(FlowStep),
     ) -> Result<PermittedFlow, Refusal> {
+        self.check_nat64_hosts(state, ctx).map_err(Refusal::Nat64)?;
         if ctx.is_nat_undone || state.nat.is_snat_address(&state.routes, ctx.tuple.dst) {
             return Err(Refusal::NatAddress);
         }
@@ -164,6 +167,9 @@ impl FlowDecider<'_> {
         let hop: FirstHop =
             FirstHop { port, next_hop, scope, zone: zone.ok_or(Refusal::Silent(DropReason::NoZone))? };
         observe(FlowStep::Zones([ctx.zone, hop.zone]));
+        if ctx.tuple.is_nat64() {
+            observe(FlowStep::Nat64Entry(nat64::find_entry(state, ctx, &hop).map_err(Refusal::Nat64)?));
+        }
         // An announced data connection has the decision of its control connection (J12).
         let pinhole_match: Option<Box<PinholeMatch>> = state.find_pinhole(ctx, hop.zone, now);
         let decision: PolicyDecision = match &pinhole_match {
@@ -187,10 +193,10 @@ impl FlowDecider<'_> {
         if self.is_policy_behind {
             return Err(Refusal::Silent(DropReason::PolicyBehind));
         }
-        let (from, to, is_dnat) = (ctx.zone, target.to_zone, ctx.is_dnat_or_prefix_translated());
+        let flow: Flow<'_> = ctx.flow(target.to_zone);
         let decision: PolicyDecision = match ctx.policy_prefix_position {
-            Some(position) => policy.evaluate_with_prefix_position(from, to, &ctx.tuple, is_dnat, position),
-            None => policy.evaluate_with_dnat_flag(from, to, &ctx.tuple, is_dnat),
+            Some(position) => policy.search(flow, position, TimedRules::Active),
+            None => policy.evaluate_with_timed_rules(flow, TimedRules::Active),
         };
         if decision.action == Action::Permit { Ok(decision) } else { Err(Refusal::Denied(decision, target)) }
     }

@@ -340,7 +340,7 @@ fn may_await_replicated_session(state: &ShardState, policy: &Policy, ctx: &Packe
         |(from_zone, to_zone, tuple)| {
             // Assume destination NAT, since it cannot be ruled out. At worst the packet is parked
             // needlessly.
-            let flow = Flow { zones: [*from_zone, *to_zone], tuple, is_dnat: true };
+            let flow = Flow::new([*from_zone, *to_zone], tuple, true);
             let decision =
                 policy.for_existing_sessions().evaluate_with_timed_rules(flow, TimedRules::OrKeeping(None));
             decision.action == Action::Permit && decision.is_replicated

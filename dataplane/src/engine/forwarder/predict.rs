@@ -87,8 +87,10 @@ impl Predictor<'_> {
                     return Ok(FlowOutcome::AnsweredPing);
                 }
                 Err(refusal) => {
-                    if let Refusal::Denied(decision, _) = refusal {
-                        self.steps.push(FlowStep::Rule(decision));
+                    match refusal {
+                        Refusal::Denied(decision, _) => self.steps.push(FlowStep::Rule(decision)),
+                        Refusal::Nat64(reason) => self.steps.push(FlowStep::Nat64Refused(reason)),
+                        _ => {}
                     }
                     return Err(refusal.drop_reason());
                 }
@@ -140,7 +142,7 @@ impl Predictor<'_> {
             return Err(DropReason::NatMismatch);
         }
         let sent: Tuple = state.nat.sent_tuple(&state.sessions, slot, direction);
-        self.add_translation(Tuple { dst: sent.dst, dst_port: sent.dst_port, ..self.received });
+        self.add_translation(Tuple { src: self.received.src, src_port: self.received.src_port, ..sent });
         let route: SessionRoute = state.router().session_route(slot, direction, Some(ctx.ingress_port));
         let outgoing = Direction::from_is_reply(matches!(route.path.uplink, SessionUplink::Inbound { .. }));
         self.steps.push(FlowStep::Path(match route.resolution {

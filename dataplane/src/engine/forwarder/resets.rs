@@ -96,7 +96,7 @@ impl Forwarder {
         let Some(mut tuple) = self.nat_selector().predict_nat_tuple(state, ctx, &egress, now) else {
             return Ok(());
         };
-        if let Some(nat) = state.nat.nat_rules().filter(|_| !ctx.packet.is_v4) {
+        if let Some(nat) = state.nat.nat_rules().filter(|_| !tuple.src.is_v4()) {
             tuple.src =
                 egress.zone.and_then(|zone| nat.prefix_nat_to_public(zone, tuple.src)).unwrap_or(tuple.src);
         }
@@ -279,8 +279,7 @@ fn policy_requires_reset(state: &ShardState, ctx: &PacketContext) -> bool {
     };
     let Some(to_zone) = egress_zone_if_resettable(state, ctx) else { return false };
     // It is no longer known whether the reverse direction used destination NAT, so assume that it did.
-    let forward_decision =
-        policy.evaluate_with_dnat_flag(ctx.zone, to_zone, &ctx.tuple, ctx.is_dnat_or_prefix_translated());
+    let forward_decision = policy.evaluate_with_timed_rules(ctx.flow(to_zone), TimedRules::Active);
     let reverse_decision = || policy.evaluate_with_dnat_flag(to_zone, ctx.zone, &ctx.tuple.reversed(), true);
     let permits_with_rst = |decision: &PolicyDecision| decision.action == Action::Permit && decision.tcp_rst;
     match forward_decision.action {
@@ -312,7 +311,7 @@ fn was_ended_by_recent_edge(state: &ShardState, ctx: &PacketContext) -> bool {
     let Some(to_zone) = egress_zone_if_resettable(state, ctx) else { return false };
     [([ctx.zone, to_zone], ctx.tuple), ([to_zone, ctx.zone], ctx.tuple.reversed())].iter().any(
         |(zones, tuple)| {
-            let flow = Flow { zones: *zones, tuple, is_dnat: true };
+            let flow = Flow::new(*zones, tuple, true);
             let permits =
                 |timed_rules| policy.evaluate_with_timed_rules(flow, timed_rules).action == Action::Permit;
             permits(TimedRules::MostLenient(None)) && !permits(TimedRules::Active)

@@ -36,6 +36,9 @@ impl Transmitter<'_> {
             // The session shows the value that the receiver saw.
             state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = max_mss;
         }
+        if let Some(rewrite) = nat_rewrite.filter(|it| it.tuple.dst.is_v4() != ctx.packet.is_v4) {
+            return self.send_translated(state, frame.data_mut(), &ctx.packet, egress, rewrite);
+        }
         // The gateway's node finds the session by the original headers, and translates them itself.
         if !egress.is_relay {
             if let Some(nat_rewrite) = nat_rewrite {
@@ -68,33 +71,32 @@ impl Transmitter<'_> {
         let Some(mut fragments) = build::ipv4_fragments(data, packet, mtu) else {
             return Verdict::Drop(DropReason::TooBig);
         };
-        if fragments.remaining_fragment_count() > self.outbox.free_fragment_slots() {
+        if fragments.remaining_fragment_count() > self.outbox.free_forwarding_slots() {
             return Verdict::Drop(DropReason::TransmitFull);
         }
-        while self.outbox.push_fragment(egress.port, |out| fragments.write_next(out)) {}
+        while self.outbox.push_forwarded(egress.port, |out| fragments.write_next(out)) {}
         Verdict::Consumed
     }
 
-    /// Drops a packet that exceeds the egress MTU and must not be fragmented, and sends an ICMP error (RFC
-    /// 1191, RFC 8201).
-    pub(super) fn reject_packet_exceeding_mtu(
+    /// Sends an ICMP error and returns a drop verdict if the packet exceeds the egress MTU and must not be
+    /// fragmented (RFC 1191, RFC 8201). Otherwise returns `None`.
+    #[inline]
+    pub(super) fn reject_if_too_big(
         &mut self,
         state: &mut ShardState,
         data: &[u8],
         ctx: &PacketContext,
         egress: &Egress,
+        is_nat64: bool,
         now: Now,
-    ) -> Verdict {
-        let mtu = u16::try_from(egress.mtu).unwrap_or(u16::MAX);
-        self.send_icmp_error(
-            state,
-            data,
-            &ctx.packet,
-            ctx.ingress_port,
-            IcmpErrorKind::FragmentationNeeded { mtu },
-            now,
-        );
-        Verdict::Drop(DropReason::TooBig)
+    ) -> Option<Verdict> {
+        let mtu: u32 = match is_nat64 {
+            true => packet::nat64::mtu_to_report(&ctx.packet, egress.mtu)?,
+            false => (ctx.exceeds_mtu(egress) && ctx.packet.dont_fragment).then_some(egress.mtu)?,
+        };
+        let kind = IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
+        self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
+        Some(Verdict::Drop(DropReason::TooBig))
     }
 
     /// Sends ICMP Time Exceeded and returns a drop verdict if the TTL or hop limit expires here (RFC 1812
@@ -134,7 +136,8 @@ fn mss_limit(
         (to_tunnel || tcp.mss_fits_mtu).then_some(egress.mtu),
         tcp.mss_fits_mtu.then(|| routes.mtu_of(route_back())).flatten(),
     ];
-    let headers_len: u32 = if ctx.packet.is_v4 { 40 } else { 60 };
+    // In both directions of NAT64, the tuple is IPv6, where the headers are longer.
+    let headers_len: u32 = if ctx.packet.tuple.src.is_v4() { 40 } else { 60 };
     let fitting_mss =
         mtus.into_iter().flatten().min().and_then(|mtu| mtu.saturating_sub(headers_len).try_into().ok());
     let configured_mss = tcp.mss_tunnel.filter(|_| from_tunnel || to_tunnel).or(tcp.mss_max);

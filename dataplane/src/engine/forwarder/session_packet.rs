@@ -67,8 +67,11 @@ impl Forwarder {
         if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return verdict;
         }
-        if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
-            return self.transmitter().reject_packet_exceeding_mtu(state, frame.data(), ctx, &egress, now);
+        let is_nat64: bool = state.sessions.is_nat64(slot);
+        if let Some(verdict) =
+            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, is_nat64, now)
+        {
+            return verdict;
         }
 
         // The packet must fit the connection's state.

@@ -18,7 +18,6 @@ use crate::packet::build::IcmpErrorKind;
 use crate::packet::{L4, TcpHeaderFields};
 use crate::route::{Egress, EgressId};
 use crate::session::record::{ColdLines, SessionId, local_flag};
-use crate::session::replica::NatEndpoints;
 use crate::session::tcp::{ConnectionTracker, TrackingResult};
 use crate::session::uplink::{SessionPath, SessionUplink};
 use crate::session::{Direction, EndReason, State, tcp};
@@ -58,7 +57,7 @@ impl Forwarder {
         }
         let dnat_destination = state.new_flow_dnat_destination(ctx, now);
         if (state.nat.may_be_unreplicated_nat_reply(&state.routes, ctx, dnat_destination.as_ref())
-            || self.may_be_unreplicated_prefix_reply(state, ctx))
+            || dnat_destination.is_none() && self.may_be_unreplicated_prefix_reply(state, ctx))
             && self.try_park(state, frame, ctx, DropReason::NatMismatch, now)
         {
             // The packet may be a reply to a flow that another node translated.
@@ -106,7 +105,7 @@ impl Forwarder {
             Refusal::Denied(decision, target) => {
                 self.report_denial(state, frame.data(), ctx, decision, target, now)
             }
-            Refusal::VirtualAddress | Refusal::Silent(_) => Verdict::Drop(reason),
+            Refusal::VirtualAddress | Refusal::Nat64(_) | Refusal::Silent(_) => Verdict::Drop(reason),
         }
     }
 
@@ -168,14 +167,11 @@ impl Forwarder {
         if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return Err(verdict);
         }
-        if ctx.exceeds_mtu(&egress) && ctx.packet.dont_fragment {
-            return Err(self.transmitter().reject_packet_exceeding_mtu(
-                state,
-                frame.data(),
-                ctx,
-                &egress,
-                now,
-            ));
+        let is_nat64: bool = ctx.tuple.is_nat64();
+        if let Some(verdict) =
+            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, is_nat64, now)
+        {
+            return Err(verdict);
         }
         state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
         let nat_reservation =
@@ -323,7 +319,7 @@ impl Forwarder {
                 refused_at: now,
                 action: decision.action,
                 tuple: ctx.packet.tuple,
-                post_dnat_tuple: NatEndpoints::from_tuple(&ctx.tuple).filter(|_| ctx.has_dnat_tuple()),
+                post_dnat_tuple: Some(ctx.tuple).filter(|real| *real != ctx.packet.tuple),
                 zones: [ctx.zone, to_zone],
                 ingress_and_egress_ports: [Some(ctx.ingress_port), Some(out_port)],
                 rule: decision.rule,

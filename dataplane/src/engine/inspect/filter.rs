@@ -238,8 +238,8 @@ impl SessionFilter {
         let is_match = |tuple| {
             self.matches_hot_fields(&HotFilterFields { tuple, zones: event.zones, state: event.state })
         };
-        (is_match(event.tuple)
-            || event.nat_endpoints.is_some_and(|translated| is_match(translated.tuple(event.tuple.protocol))))
+        let nat_tuple: Option<Tuple> = event.nat_endpoints.map(|it| it.tuple(event.tuple.protocol));
+        (is_match(event.tuple) || nat_tuple.is_some_and(|it| matches_translated(&event.tuple, it, is_match)))
             && self.matches_cold_fields(&cold_fields)
     }
 
@@ -275,6 +275,12 @@ impl SessionFilter {
     }
 }
 
+/// Returns true if a session's NAT tuple matches. With NAT64, so may its client together with its IPv4 server.
+fn matches_translated(original: &Tuple, nat_tuple: Tuple, is_match: impl Fn(Tuple) -> bool) -> bool {
+    let real = Tuple { src: original.src, src_port: original.src_port, ..nat_tuple };
+    is_match(nat_tuple) || real.is_nat64() && is_match(real)
+}
+
 impl Inspector<'_> {
     /// Returns true if the session in `slot` matches the filter.
     pub(in crate::engine) fn matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
@@ -303,9 +309,10 @@ impl Inspector<'_> {
             )
         };
         let matches_after_nat = || {
+            let is_match = |tuple: Tuple| is_match(&HotFilterFields { tuple, ..hot_fields }, None);
             self.nat
                 .nat_tuple(self.sessions, slot)
-                .is_some_and(|tuple| is_match(&HotFilterFields { tuple, ..hot_fields }, None))
+                .is_some_and(|it| matches_translated(&hot_fields.tuple, it, is_match))
         };
         is_match(&hot_fields, None)
             || matches_after_nat()

@@ -31,7 +31,7 @@ const PAUSE_MS_PER_SAMPLE: u64 = 25;
 pub(in crate::engine) struct PortRange {
     /// The NAT tuple of the range's sessions, with the source port 0.
     pub(in crate::engine) nat_tuple: Tuple,
-    /// The server's address and port before destination NAT.
+    /// The server's IPv4 address and port before destination NAT.
     pub(in crate::engine) addressed: (Addr, u16),
     pub(in crate::engine) ports: PortBlocks,
     /// True if this node is the active node of the public address.
@@ -62,7 +62,8 @@ impl Shortage {
             Shortage::Slots => true,
             Shortage::PortShare(range) | Shortage::Ports(range) => {
                 let tuple: Tuple = hot.key().tuple(hot.is_original_low_to_high());
-                (tuple.dst, tuple.dst_port) == range.addressed && tuple.protocol == range.nat_tuple.protocol
+                (tuple.dst.embedded_v4(), tuple.dst_port) == range.addressed
+                    && tuple.protocol == range.nat_tuple.protocol
             }
         }
     }

@@ -3,7 +3,7 @@
 //! A session is keyed by its original tuple, so it is looked up like any other session. Its *NAT tuple* is
 //! the tuple of the original direction after translation, which is the reply tuple reversed. NAT tuples are
 //! stored in the [`ReplyIndex`], which all workers share. They are replicated with the session, so that every
-//! node translates it identically.
+//! node translates it identically. A NAT64 session is an IPv6 session with a NAT tuple, which is always IPv4.
 //!
 //! Call [`NatState::set_policy`] for each policy and [`NatState::update_nat_for_view`] for each cluster view.
 //! For a new flow, call [`NatState::reserve_nat_tuple`] and then either [`NatState::assign_nat_tuple`] or
@@ -30,7 +30,7 @@ mod usual_port;
 
 pub(in crate::engine) use quarantine::is_closed_or_reset;
 
-use crate::addr::{Addr, SessionKey, Tuple};
+use crate::addr::{Addr, SessionKey, Tuple, proto};
 use crate::engine::EngineConfig;
 use crate::engine::limits::SharedLimitState;
 use crate::engine::packet_context::PacketContext;
@@ -51,7 +51,7 @@ use crate::time::Now;
 use quarantine::NatTupleQuarantine;
 use siphasher::sip::SipHasher13;
 use std::sync::Arc;
-use tidegate_rules::{NatRules, Policy, TranslatedDestination};
+use tidegate_rules::{Nat64Prefix, NatRules, Policy, TranslatedDestination};
 
 /// Per-shard NAT state.
 pub(in crate::engine) struct NatState {
@@ -406,11 +406,12 @@ impl NatState {
     }
 
     /// Returns the tuple that rules, lists and limits see: the original direction, with the real addresses of both hosts.
+    /// With NAT64, they are of two families.
     #[inline]
     pub(in crate::engine) fn policy_tuple(&self, sessions: &Sessions, slot: SlotId) -> Tuple {
         let original = sessions.original_tuple(slot);
         match self.nat_tuple(sessions, slot) {
-            Some(Tuple { dst, dst_port, .. }) => Tuple { dst, dst_port, ..original },
+            Some(nat_tuple) => Tuple { src: original.src, src_port: original.src_port, ..nat_tuple },
             None => original,
         }
     }
@@ -425,7 +426,10 @@ impl NatState {
         ingress_port: Option<PortId>,
     ) -> RouteKey {
         let real: Tuple = self.policy_tuple(sessions, slot);
-        RouteKey::new(&if direction == Direction::Original { real } else { real.reversed() }, ingress_port)
+        match direction {
+            Direction::Original => RouteKey::new(&real, ingress_port),
+            Direction::Reply => RouteKey::of_reply(&sessions.original_tuple(slot), &real, ingress_port),
+        }
     }
 
     /// Returns the addresses and ports to write into a packet in `direction`, or `None` if the session is not
@@ -464,6 +468,10 @@ impl NatState {
                 nat_tuple.dst,
                 nat_tuple.reversed(),
             ),
+            // An IPv4 router appears in the prefix, so that traceroute shows it.
+            Direction::Reply if sessions.is_nat64(slot) && nat_tuple.dst == original.dst.embedded_v4() => {
+                (Nat64Prefix::of(original.dst).embed(error_src), original.src, original)
+            }
             Direction::Reply => {
                 (if nat_tuple.dst == original.dst { error_src } else { original.dst }, original.src, original)
             }
@@ -491,6 +499,6 @@ impl NatState {
 /// Hashes a flow's source address, source port and protocol. The hash is keyed, so that a host cannot
 /// force a collision with another host.
 fn source_endpoint_hash(sessions: &Sessions, flow: &Tuple) -> u64 {
-    let Tuple { src, src_port, protocol, .. } = *flow;
+    let (Tuple { src, src_port, .. }, protocol) = (*flow, proto::in_ipv4(flow.protocol));
     sessions.hash(&SessionKey { low_addr: src, high_addr: src, low_port: src_port, high_port: 0, protocol })
 }

@@ -1,4 +1,4 @@
-//! Determines the public source address of a session's packets, for IPv4 NAT and IPv6 prefix translation.
+//! Determines the public source address of a session's packets, for IPv4 NAT, NAT64 and IPv6 prefix translation.
 
 use super::NatState;
 use crate::addr::{Addr, Tuple};
@@ -21,6 +21,10 @@ impl NatState {
     ) -> Option<Addr> {
         let original: Tuple = sessions.original_tuple(slot);
         let is_original: bool = direction == Direction::Original;
+        if sessions.is_nat64(slot) {
+            // The replies are already routed by the address with which they leave.
+            return self.nat_tuple(sessions, slot).filter(|_| is_original).map(|translated| translated.src);
+        }
         if !original.src.is_v4() {
             let host: Addr = if is_original { original.src } else { original.dst };
             return self.public_ipv6_address(sessions, slot, direction, host);
@@ -67,6 +71,7 @@ impl NatState {
     ) -> bool {
         let Tuple { src, dst, .. } = sessions.original_tuple(slot);
         src.is_v4()
+            || sessions.is_nat64(slot)
             || Direction::BOTH.into_iter().zip([src, dst]).all(|(direction, host)| {
                 self.public_ipv6_address(sessions, slot, direction, host)
                     == self.public_ipv6_address_in_zones(sessions, slot, direction, host, zones)

@@ -12,8 +12,8 @@ use crate::table::SlotId;
 use tidegate_rules::{NatRules, SourceNatAddress, TranslatedDestination};
 
 impl NatState {
-    /// Applies the destination NAT of `nat`, or a full-cone mapping, to a flow from zone `from`. Returns
-    /// `None` if the destination is not translated.
+    /// Applies the NAT64 prefixes and the destination NAT of `nat`, or a full-cone mapping, to a flow from zone
+    /// `from`. Returns `None` if the destination is not translated.
     pub(super) fn dnat_destination_with_rules(
         &self,
         routes: &RouteSnapshot,
@@ -21,9 +21,18 @@ impl NatState {
         from: ZoneId,
         tuple: &Tuple,
     ) -> Option<TranslatedDestination> {
-        let is_local_address = nat.uses_interface_addresses() && routes.is_local_address(tuple.dst);
-        nat.translate_destination(from, tuple, is_local_address)
-            .or_else(|| self.full_cone_destination(nat, tuple))
+        let translate = |tuple: &Tuple| {
+            let is_local_address = nat.uses_interface_addresses() && routes.is_local_address(tuple.dst);
+            nat.translate_destination(from, tuple, is_local_address)
+        };
+        if tuple.dst.is_v4() {
+            return translate(tuple).or_else(|| self.full_cone_destination(nat, tuple));
+        }
+        nat.nat64().has_address(tuple.dst).then(|| {
+            let embedded: Tuple = tuple.with_embedded_destination();
+            let tuple: Tuple = translate(&embedded).map_or(embedded, |real| real.tuple);
+            TranslatedDestination { tuple, may_be_snat_endpoint: false }
+        })
     }
 
     /// Returns the inside host if the flow's destination is a full-cone mapping.
@@ -50,8 +59,8 @@ impl NatState {
         Some(TranslatedDestination { tuple: Tuple { dst: server, ..*child }, may_be_snat_endpoint: false })
     }
 
-    /// Returns true if `nat` would send the session to a different server, or no longer uses its public
-    /// address. A TCP connection survives any other change. A connectionless unicast flow, which its next
+    /// Returns true if `nat` would send the session to a different server, no longer uses its public
+    /// address, or has no NAT64 entry for it. A TCP connection survives any other change. A connectionless unicast flow, which its next
     /// packet recreates, also counts as changed if it would get a different source address. `parent` is
     /// the control session if the session is an FTP data connection. With `new_zones`, any session
     /// is compared with a new flow between those zones.
@@ -68,7 +77,13 @@ impl NatState {
             (sessions.hot(slot), sessions.original_tuple(slot), self.nat_tuple(sessions, slot));
         let must_match_new_flow =
             new_zones.is_some() || hot.protocol != proto::TCP && !original.dst.is_multicast();
-        if nat_tuple.is_none() && (nat.is_none() || !must_match_new_flow || !original.src.is_v4()) {
+        if nat_tuple.is_none() && !original.src.is_v4() {
+            // The session is older than the prefix, whose addresses are never routed natively.
+            return nat.is_some_and(|nat| {
+                [original.src, original.dst].iter().any(|it| nat.nat64().has_address(*it))
+            });
+        }
+        if nat_tuple.is_none() && (nat.is_none() || !must_match_new_flow) {
             return false;
         }
         let ([from, to], translated) =
@@ -94,13 +109,17 @@ impl NatState {
         if nat.collides_with_virtual_service(&translated) {
             return true;
         }
+        let nat64_entry = real.is_nat64().then(|| nat.nat64().first_match([from, to], original.dst, &real));
+        if nat64_entry == Some(None) {
+            return true;
+        }
         if !must_match_new_flow {
             return false;
         }
         if let Some(static_address) = nat.static_public_address(to, original.src) {
             return translated.src != static_address;
         }
-        match nat.source_nat_address(from, to, &real) {
+        match nat64_entry.flatten().map_or_else(|| nat.source_nat_address(from, to, &real), |(_, it)| it) {
             // Hairpin NAT translates the client without a rule.
             SourceNatAddress::Keep => translated.src != original.src && dnat.is_none(),
             SourceNatAddress::Interface => !is_local_address,

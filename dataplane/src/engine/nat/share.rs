@@ -12,6 +12,7 @@ use crate::names::ZoneId;
 use crate::port_blocks::PortBlocks;
 use crate::route::RouteSnapshot;
 use crate::session::record::count_flag;
+use crate::splitmix;
 use crate::table::SlotId;
 
 /// A host may use this many ports per free port, so a single host stops at three quarters of the ports.
@@ -100,7 +101,7 @@ impl NatState {
     }
 
     /// Returns the keys for the ports that all hosts use, and that `host` uses, from the public address to
-    /// the server and port in `nat_tuple`. NAT is IPv4 only, so all three addresses fit into one key.
+    /// the server and port in `nat_tuple`. Those two addresses are IPv4, so a key has room for a hash of `host`.
     fn port_keys(&self, zone: ZoneId, host: Addr, nat_tuple: &Tuple) -> [KeyHash; 2] {
         let ipv4 = |address: Addr| u128::from(address.0 as u32);
         let service: u64 = u64::from(nat_tuple.protocol) << 16 | u64::from(nat_tuple.dst_port);
@@ -110,7 +111,7 @@ impl NatState {
             self.limit_state.key(
                 KeyKind::NatPortsOfHostToServer,
                 u64::from(zone.0) << 32 | service,
-                Addr(ipv4(host) << 64 | addresses),
+                Addr(u128::from(splitmix::fold_address(host)) << 64 | addresses),
             ),
         ]
     }

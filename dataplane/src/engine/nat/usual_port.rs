@@ -8,12 +8,12 @@ use crate::splitmix;
 
 impl NatState {
     fn public_ports_for(&self, flow: &Tuple) -> Option<&PublicPorts> {
-        self.reply_index.public_ports().filter(|_| flow.protocol == proto::UDP && flow.src.is_v4())
+        self.reply_index.public_ports().filter(|_| flow.protocol == proto::UDP)
     }
 
     /// Lets the cache misses of a batch's new flows overlap.
     pub(in crate::engine) fn prefetch_usual_ports(&self, flows: &[Tuple]) {
-        for flow in flows {
+        for flow in flows.iter().filter(|flow| flow.src.is_v4()) {
             if let Some(ports) = self.public_ports_for(flow) {
                 ports.prefetch(self.host_socket(flow, flow.src).hash);
             }
@@ -37,7 +37,7 @@ impl NatState {
     /// Every new flow needs this hash three times. A collision costs only a preference, so a seeded mix is enough.
     #[inline]
     fn host_socket(&self, flow: &Tuple, public: Addr) -> HostSocket {
-        let socket: u64 = u64::from(flow.src.0 as u32) << 16 | u64::from(flow.src_port);
+        let socket: u64 = splitmix::fold_address(flow.src).rotate_left(16) ^ u64::from(flow.src_port);
         HostSocket {
             hash: splitmix::finalize(self.usual_port_seed ^ socket),
             public_address: public.0 as u32,

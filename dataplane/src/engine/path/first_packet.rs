@@ -30,8 +30,9 @@ impl PathSelector<'_> {
         ctx: &PacketContext,
         addressed: Addr,
     ) -> bool {
+        let flow = if ctx.tuple.is_nat64() { &ctx.packet.tuple } else { &ctx.tuple };
         policy.checks_reverse_path(ctx.zone)
-            && !self.routes.is_reverse_path_in_zone(&ctx.tuple, addressed, ctx.zone)
+            && !self.routes.is_reverse_path_in_zone(flow, addressed, ctx.zone)
     }
 
     /// Returns true if a new flow is translated on arrival, and reply-to must not answer it. Its session would

@@ -26,7 +26,7 @@ use crate::fastpath::FastPathShard;
 use crate::route::{EgressId, PortId, RouteSnapshot};
 use crate::session::State;
 use crate::session::owner::ClusterLivenessView;
-use crate::session::record::{ColdLines, SessionId};
+use crate::session::record::{ColdLines, SessionId, cold_flag};
 use crate::session::uplink::UplinkEntry;
 use crate::table::{HotLine, InsertError, SessionTable, SlotId, flag};
 use crate::time::Now;
@@ -315,6 +315,11 @@ impl Sessions {
     #[inline]
     pub(in crate::engine) fn is_local_only(&self, slot: SlotId) -> bool {
         self.table.hot(slot).flags & hot_flag::NOT_REPLICATED != 0
+    }
+
+    #[inline]
+    pub(in crate::engine) fn is_nat64(&self, slot: SlotId) -> bool {
+        self.cold_lines(slot).flags & cold_flag::HAS_NAT != 0 && !self.hot(slot).low_addr.is_v4()
     }
 
     /// Returns the tuple of the session's original direction.

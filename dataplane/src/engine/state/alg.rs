@@ -55,7 +55,7 @@ impl ShardState {
         let ([from, to], control_tuple) = (open.control_zones(), open.control_tuple());
         let real = self.nat.tuple_after_dnat(&self.routes, from, control_tuple);
         let policy = self.policy.as_ref()?.for_existing_sessions();
-        let control = Flow { zones: [from, to], tuple: &real, is_dnat: real != control_tuple };
+        let control = Flow::translated([from, to], &control_tuple, &real);
         // The control session may belong to another shard, so the rule that keeps it is not known.
         let decision = [TimedRules::Active, TimedRules::OrKeeping(None)]
             .into_iter()

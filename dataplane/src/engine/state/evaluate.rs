@@ -1,6 +1,6 @@
 //! Evaluates live sessions against the policy.
 
-use crate::addr::{Tuple, proto};
+use crate::addr::{Addr, Tuple, proto};
 use crate::engine::alg::control_tuple;
 use crate::engine::limits::NewFlow;
 use crate::engine::path::Permission;
@@ -25,6 +25,8 @@ pub(in crate::engine) struct PolicyInput {
     pub(in crate::engine) tuple: Tuple,
     /// True if the flow was addressed to a public address and translated by destination NAT.
     pub(in crate::engine) is_dnat: bool,
+    /// The destination to which the client sends.
+    addressed: Addr,
     /// The rule that last permitted the session.
     rule: RuleId,
 }
@@ -35,7 +37,7 @@ impl PolicyInput {
     }
 
     pub(in crate::engine) fn flow(&self) -> Flow<'_> {
-        Flow { zones: self.zones, tuple: &self.tuple, is_dnat: self.is_dnat }
+        Flow { zones: self.zones, tuple: &self.tuple, is_dnat: self.is_dnat, addressed: &self.addressed }
     }
 
     /// A multicast session has a rule for each egress zone, but records only one, so `keep_sessions` skips it.
@@ -79,23 +81,18 @@ impl Evaluator<'_> {
         let tuple: Tuple = self.nat.policy_tuple(self.sessions, slot);
         let rule: RuleId = self.sessions.cold_lines(slot).rule;
         match self.alg.parent_of(slot) {
-            None => PolicyInput {
-                zones,
-                rule,
-                tuple,
-                is_dnat: self.is_dnat_flow(
-                    zones[Direction::Original],
-                    &self.sessions.original_tuple(slot),
-                    &tuple,
-                ),
-            },
+            None => {
+                let original: Tuple = self.sessions.original_tuple(slot);
+                let is_dnat: bool = self.is_dnat_flow(zones[Direction::Original], &original, &tuple);
+                PolicyInput { zones, tuple, is_dnat, addressed: original.dst, rule }
+            }
             Some(parent) => {
                 let (zones, control) = (
                     parent.orient_zones_for_child(zones),
                     control_tuple(self.sessions, self.nat, slot, &parent),
                 );
                 let tuple = self.nat.tuple_after_dnat(self.routes, zones[Direction::Original], control);
-                PolicyInput { zones, tuple, is_dnat: tuple != control, rule }
+                PolicyInput { zones, tuple, is_dnat: tuple != control, addressed: control.dst, rule }
             }
         }
     }
@@ -109,7 +106,7 @@ impl Evaluator<'_> {
                 nat.has_prefix_nat() && nat.prefix_nat_to_public(from, original.dst).is_some()
             })
         };
-        original != real || !original.dst.is_v4() && has_prefix()
+        real.is_dnat_of(original) || !real.dst.is_v4() && has_prefix()
     }
 
     #[inline]
@@ -138,8 +135,8 @@ impl Evaluator<'_> {
         let [client_zone, server_zone] = self.sessions.hot(slot).ingress_zones;
         let real: Tuple = self.nat.policy_tuple(self.sessions, slot).reversed();
         let received: Tuple = self.nat.sent_tuple(self.sessions, slot, Direction::Original).reversed();
-        // Static NAT and prefix translation need no session, but source NAT does.
-        if real.dst.is_v4() && self.nat.tuple_after_dnat(self.routes, server_zone, received) != real {
+        // Static NAT and prefix translation need no session, but source NAT and NAT64 do.
+        if received.dst.is_v4() && self.nat.tuple_after_dnat(self.routes, server_zone, received) != real {
             return None;
         }
         Some(self.policy.as_ref()?.evaluate_with_dnat_flag(server_zone, client_zone, &real, received != real))
@@ -333,7 +330,13 @@ impl ShardState {
 
     #[inline]
     pub(in crate::engine) fn is_connection_to_peer(&self, real: &Tuple) -> bool {
-        real.protocol == proto::TCP && self.peer_addresses.contains(&real.dst)
+        real.protocol == proto::TCP && self.is_peer_address(real.dst)
+    }
+
+    /// Returns true if another node has `address`, or had it when it last answered.
+    #[inline]
+    pub(in crate::engine) fn is_peer_address(&self, address: Addr) -> bool {
+        self.peer_addresses.contains(&address)
     }
 
     /// Returns true if a group has `balance`.

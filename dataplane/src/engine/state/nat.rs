@@ -27,13 +27,15 @@ impl ShardState {
         self.nat.set_allocatable_ports(ports, self.clock);
     }
 
-    /// Returns the destination of a new flow after destination NAT, or `None` if it is not translated.
+    /// Returns the destination of a new flow after NAT64 and destination NAT, or `None` if it is not translated.
     pub(in crate::engine) fn new_flow_dnat_destination(
         &self,
         ctx: &PacketContext,
         now: Now,
     ) -> Option<TranslatedDestination> {
-        self.nat.nat_rules().filter(|_| ctx.packet.is_v4 && !ctx.is_nat_undone)?;
+        self.nat.nat_rules().filter(|nat| {
+            !ctx.is_nat_undone && (ctx.packet.is_v4 || nat.nat64().has_address(ctx.tuple.dst))
+        })?;
         self.alg
             .pinhole_dnat_destination(&self.sessions, &self.nat, &self.routes, ctx, now)
             .or_else(|| self.nat.dnat_destination(&self.routes, ctx.zone, &ctx.tuple))

@@ -26,8 +26,13 @@ fn default_addresses() -> VirtualAddresses {
         group: GROUP,
         port: OUT,
         link_local_source: ip("fe80::1"),
-        prefixes: vec!["fd01::/64".parse().unwrap()],
-        deprecated_prefixes: vec!["fd09::/64".parse().unwrap()],
+        settings: crate::packet::build::HostSettings {
+            prefixes: crate::packet::build::Advertised {
+                current: vec!["fd01::/64".parse().unwrap()],
+                withdrawn: vec!["fd09::/64".parse().unwrap()],
+            },
+            ..Default::default()
+        },
     };
     VirtualAddresses {
         addresses: vec![

@@ -1,5 +1,5 @@
-//! Builds the packets that announce and probe for virtual addresses: ARP (RFC 826), neighbour discovery and
-//! router advertisements (RFC 4861).
+//! Builds the packets that announce and probe for virtual addresses: ARP (RFC 826) and neighbour discovery
+//! (RFC 4861).
 
 use super::FrameHeaders;
 use crate::addr::{Addr, Mac, proto};
@@ -8,32 +8,14 @@ use crate::packet::discovery::{
     NEIGHBOUR_SOLICITATION, NeighbourRequester, OPTION_SOURCE_MAC, OPTION_TARGET_MAC, SOLICITED_NODE_PREFIX,
 };
 use crate::packet::{checksum, ethernet};
-use ipnet::Ipv6Net;
 
 /// `ff02::1`.
-const ALL_NODES_MULTICAST: Addr = Addr(0xff02_0000_0000_0000_0000_0000_0000_0001);
+pub(super) const ALL_NODES_MULTICAST: Addr = Addr(0xff02_0000_0000_0000_0000_0000_0000_0001);
 
-const ROUTER_ADVERTISEMENT: u8 = 134;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 /// Neighbour advertisement flags (R and S).
 const FLAG_ROUTER: u8 = 0x80;
 const FLAG_SOLICITED: u8 = 0x40;
-
-const OPTION_PREFIX: u8 = 3;
-/// Flags of the prefix information option (L and A).
-const FLAG_ON_LINK: u8 = 0x80;
-const FLAG_AUTONOMOUS: u8 = 0x40;
-/// AdvValidLifetime and AdvPreferredLifetime of RFC 4861 section 6.2.1: 30 and 7 days.
-const PREFIX_VALID_LIFETIME_S: u32 = 2_592_000;
-const PREFIX_PREFERRED_LIFETIME_S: u32 = 604_800;
-/// Valid lifetime of a deprecated prefix, during which existing connections can keep using it (RFC 9096
-/// section 3.4). Hosts do not let an advertisement reduce the lifetime below these two hours.
-pub const DEPRECATED_PREFIX_LIFETIME_S: u32 = 7_200;
-/// Maximum number of prefixes in a router advertisement, so that it fits the IPv6 minimum MTU. Further
-/// prefixes are omitted.
-const MAX_PREFIXES_PER_ADVERTISEMENT: usize = 32;
-/// The prefix length that address autoconfiguration requires on Ethernet (RFC 2464 section 4).
-const SLAAC_PREFIX_LEN: u8 = 64;
 
 /// The two forms of gratuitous ARP. Some hosts accept only one form, and some only the other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -148,65 +130,9 @@ pub fn neighbour_advertisement(
     )
 }
 
-/// The contents of a router advertisement.
-#[derive(Clone, Copy, Debug)]
-pub struct RouterAdvertisement<'a> {
-    /// The router's link-local address, which hosts use as their default gateway.
-    pub source: Addr,
-    /// The router's MAC address.
-    pub mac: Mac,
-    /// If false, hosts keep another MAC address that they have (RFC 4861 section 6.2.3).
-    pub has_mac_option: bool,
-    /// Router lifetime in seconds. 0 withdraws the router.
-    pub lifetime_s: u16,
-    /// On-link prefixes.
-    pub prefixes: &'a [Ipv6Net],
-    /// Recently removed prefixes, which are advertised as deprecated.
-    pub deprecated_prefixes: &'a [Ipv6Net],
-}
-
-/// Writes a router advertisement to `requester`, or to all nodes if `requester` is `None`. If `requester` has
-/// no IP address, the packet goes to the all-nodes address in a unicast frame, so that no other host receives
-/// it (RFC 6085).
-pub fn router_advertisement(
-    out: &mut [u8],
-    router: &RouterAdvertisement<'_>,
-    requester: Option<NeighbourRequester>,
-) -> Option<usize> {
-    let mut buffer = [0; 24 + 32 * MAX_PREFIXES_PER_ADVERTISEMENT];
-    let current_prefixes =
-        router.prefixes.iter().map(|prefix| (prefix, [PREFIX_VALID_LIFETIME_S, PREFIX_PREFERRED_LIFETIME_S]));
-    let deprecated_prefixes =
-        router.deprecated_prefixes.iter().map(|prefix| (prefix, [DEPRECATED_PREFIX_LIFETIME_S, 0]));
-    let count =
-        (router.prefixes.len() + router.deprecated_prefixes.len()).min(MAX_PREFIXES_PER_ADVERTISEMENT);
-    let message = buffer.get_mut(..24 + 32 * count)?;
-    let (head, options) = message.split_first_chunk_mut::<24>()?;
-    head[..2].copy_from_slice(&[ROUTER_ADVERTISEMENT, 0]);
-    head[4] = crate::packet::network::DEFAULT_TTL;
-    head[6..8].copy_from_slice(&router.lifetime_s.to_be_bytes());
-    head[16..18].copy_from_slice(&[OPTION_SOURCE_MAC, 1]);
-    head[18..].copy_from_slice(&router.mac.0);
-    for (option, (prefix, [valid_s, preferred_s])) in
-        options.as_chunks_mut::<32>().0.iter_mut().zip(current_prefixes.chain(deprecated_prefixes))
-    {
-        let len = prefix.prefix_len();
-        let flags = if len == SLAAC_PREFIX_LEN { FLAG_ON_LINK | FLAG_AUTONOMOUS } else { FLAG_ON_LINK };
-        option[..4].copy_from_slice(&[OPTION_PREFIX, 4, len, flags]);
-        option[4..8].copy_from_slice(&valid_s.to_be_bytes());
-        option[8..12].copy_from_slice(&preferred_s.to_be_bytes());
-        option[16..].copy_from_slice(&prefix.network().octets());
-    }
-    let omitted_len: usize = if router.has_mac_option { 0 } else { 8 };
-    message.copy_within(..16, omitted_len);
-    let to_mac = requester.map_or(Mac::for_multicast_group(ALL_NODES_MULTICAST), |requester| requester.mac);
-    let dst = requester.and_then(|requester| requester.address).unwrap_or(ALL_NODES_MULTICAST);
-    write_icmpv6_frame(out, [router.mac, to_mac], [router.source, dst], &mut message[omitted_len..])
-}
-
 /// Writes a frame with an ICMPv6 message and fills in the checksum field, which must be 0 on entry. `macs`
 /// and `addresses` each hold the source and then the destination.
-fn write_icmpv6_frame(
+pub(super) fn write_icmpv6_frame(
     out: &mut [u8],
     macs: [Mac; 2],
     addresses: [Addr; 2],

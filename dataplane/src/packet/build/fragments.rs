@@ -2,14 +2,13 @@
 //! without the DF flag.
 
 use super::FRAME_LEN_MAX;
+use crate::packet::ipv4::{FLAG_MORE_FRAGMENTS, FRAGMENT_OFFSET_MASK};
 use crate::packet::{Packet, checksum, ipv4};
 
 const OPTION_END: u8 = 0;
 const OPTION_NOP: u8 = 1;
 /// Options with this bit set are copied into every fragment.
 const OPTION_COPIED: u8 = 0x80;
-const FLAG_MORE_FRAGMENTS: u16 = 0x2000;
-const FRAGMENT_OFFSET_MASK: u16 = 0x1fff;
 
 /// Splits one packet into fragments. Call [`FragmentWriter::write_next`] once per fragment.
 #[derive(Clone, Debug)]

@@ -5,10 +5,6 @@ use crate::addr::{Addr, Mac, proto};
 use crate::packet::network::DEFAULT_TTL;
 use crate::packet::{Fragment, L4, Packet, checksum, ethernet, icmp_type, ipv4, ipv6, rewrite};
 
-/// Maximum length of an ICMP error, including the IP header (RFC 1812 section 4.3.2.3).
-const ICMPV4_ERROR_LEN_MAX: usize = 576;
-/// An ICMPv6 error must fit the IPv6 minimum MTU (RFC 4443 section 2.4 (c)).
-const ERROR_LEN_MAX_V6: usize = 1280;
 /// Errors are sent with precedence 6, internetwork control (RFC 1812 section 4.3.2.5).
 const ERROR_TRAFFIC_CLASS: u8 = 0xc0;
 
@@ -76,9 +72,9 @@ pub fn icmp_error(
         return None;
     }
     let (protocol, ip_header_len, len_max) = if packet.is_v4 {
-        (proto::ICMP, ipv4::HEADER_LEN, ICMPV4_ERROR_LEN_MAX)
+        (proto::ICMP, ipv4::HEADER_LEN, icmp_type::ERROR_LEN_MAX_V4)
     } else {
-        (proto::ICMPV6, ipv6::HEADER_LEN, ERROR_LEN_MAX_V6)
+        (proto::ICMPV6, ipv6::HEADER_LEN, icmp_type::ERROR_LEN_MAX_V6)
     };
     let quote_max = len_max - ip_header_len - icmp_type::HEADER_LEN;
     let ip_packet = original.get(usize::from(packet.l3_offset)..usize::from(packet.ip_end_offset))?;

@@ -9,14 +9,17 @@ mod announcement;
 mod fragments;
 mod icmp_error;
 mod reset;
+mod router_advertisement;
 
 pub use announcement::{
-    DEPRECATED_PREFIX_LIFETIME_S, GratuitousArpKind, RouterAdvertisement, address_request, arp_reply,
-    gratuitous_arp, neighbour_advertisement, router_advertisement, switch_update,
+    GratuitousArpKind, address_request, arp_reply, gratuitous_arp, neighbour_advertisement, switch_update,
 };
 pub use fragments::{FragmentWriter, ipv4_fragments};
 pub use icmp_error::{IcmpErrorKind, icmp_error};
 pub use reset::{SynChallenge, TcpReset, tcp_reset};
+pub use router_advertisement::{
+    Advertised, DEPRECATED_PREFIX_LIFETIME_S, HostSettings, RouterAdvertisement, router_advertisement,
+};
 
 use super::{checksum, ethernet, ipv4, ipv6};
 use crate::addr::{Addr, Mac};

@@ -8,6 +8,8 @@ mod golden;
 mod malformed;
 mod mss;
 mod mutations;
+mod nat64;
+mod nat64_errors;
 mod seeds;
 mod truncated;
 mod valid;

@@ -60,6 +60,15 @@ fn check_prefix(
     is_interface_address: bool,
     is_confirmed: bool,
 ) -> Result<Vec<String>, String> {
+    let embedded =
+        file.nat64.iter().find_map(|entry| Some((entry.prefix, entry.prefix.embedded_net(prefix)?)));
+    if let Some((nat64_prefix, v4)) = embedded.filter(|(_, v4)| v4.prefix_len() > 0) {
+        let [shown, v4]: [String; 2] = [prefix, v4].map(display);
+        return Err(format!(
+            "{shown} is inside the NAT64 prefix {nat64_prefix}, where it stands for {v4}\n  \
+             help: `tidegate block {v4}` blocks it for IPv4 and IPv6 clients"
+        ));
+    }
     let mut translations: Vec<Translation> = find_translations(file, prefix, is_interface_address);
     translations.retain(|it| !prefix.contains(&it.inside));
     let mut help: Vec<String> = translations
@@ -70,10 +79,12 @@ fn check_prefix(
     let shown: String = display(prefix);
     // A static NAT address belongs to one host, even if it is also a virtual address.
     let is_static: bool = file.static_nat.iter().any(|nat| IpNet::from(nat.public_prefix).contains(&prefix));
-    let is_sharing = |nat: &&SourceNat| !is_static && shares_prefix(file, nat, prefix, is_interface_address);
-    if let Some(nat) = file.source_nat.iter().find(is_sharing) {
+    let is_sharing =
+        |(_, nat): &(&str, &SourceNat)| !is_static && shares_prefix(file, nat, prefix, is_interface_address);
+    if let Some((table, nat)) = file.source_translations().find(is_sharing) {
+        let kind: &str = if table == "nat64" { "NAT64" } else { "source NAT" };
         help.push(format!(
-            "source NAT `{}` can share {shown} among many hosts; find the inside host with `tidegate session \
+            "{kind} `{}` can share {shown} among many hosts; find the inside host with `tidegate session \
              list --source-prefix {shown} --source-port PORT` or by `nat_source` in the session logs, and \
              block that host",
             nat.name

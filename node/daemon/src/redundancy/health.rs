@@ -1,5 +1,6 @@
 //! Evaluates each redundancy group's monitors against this node's interfaces, neighbours and routes.
 
+use super::router_adverts::{AdvertisementHistory, AdvertisingLink};
 use crate::ports::{PortRuntimeMap, down_cause};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::BTreeMap;
@@ -8,19 +9,15 @@ use std::sync::Arc;
 use tidegate_api::ReadinessIssue;
 use tidegate_config::PortConfig;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::group::{GroupId, RouterAdvertConfig, VirtualAddress, VirtualAddresses, VirtualMac};
-use tidegate_dataplane::packet::build::DEPRECATED_PREFIX_LIFETIME_S;
+use tidegate_dataplane::group::{GroupId, VirtualAddress, VirtualAddresses, VirtualMac};
 use tidegate_dataplane::route::{PortId, Route};
 use tidegate_dataplane::time::Now;
 use tidegate_health::group::{GroupHealth, GroupHealthTracker, GroupObservations, GroupYieldReasons};
 use tidegate_health::report::ReadinessComparison;
 use tidegate_health::service::ServiceHealth;
 use tidegate_netlink::ForwardingState;
-use tidegate_rules::{HealthMonitor, RedundancyGroup};
+use tidegate_rules::{HealthMonitor, Policy, RedundancyGroup};
 use tidegate_sync::groups::{CandidateRank, ElectionInputs};
-
-/// Prefix length for stateless address autoconfiguration (RFC 4862 section 5.5.3).
-const SLAAC_PREFIX_LEN: u8 = 64;
 
 /// Grace period for the first reply from a newly monitored neighbour.
 const NEIGHBOUR_FIRST_REPLY_GRACE_MS: u64 = 3_000;
@@ -54,6 +51,7 @@ pub(super) struct HealthInputs<'a> {
     pub(super) node_id: u16,
     pub(super) node_name: &'a str,
     pub(super) port_configs: &'a [PortConfig],
+    pub(super) policy: Option<&'a Policy>,
     pub(super) forwarding: &'a ForwardingState,
     pub(super) port_runtimes: &'a PortRuntimeMap,
     /// The reasons why this node yields its groups to other nodes.
@@ -150,9 +148,7 @@ pub(super) struct MonitorAndPrefixHistory {
     /// For each monitored neighbour, the time since which its first reply has been awaited, or `None` once it
     /// has answered.
     neighbour_first_reply_awaited_since: BTreeMap<IpAddr, Option<Now>>,
-    /// Prefixes advertised on each interface, with the time at which the interface lost the prefix, if it
-    /// has.
-    advertised_prefix_lost_at: BTreeMap<(PortId, Ipv6Net), Option<Now>>,
+    advertised: AdvertisementHistory,
     settling_monitors: Vec<SettlingMonitor>,
 }
 
@@ -217,78 +213,20 @@ impl MonitorAndPrefixHistory {
             addresses.virtual_macs.extend(group.virtual_macs.iter().filter_map(|(name, mac)| {
                 Some(VirtualMac { group: group.id, port: inputs.port_id(name)?, mac: *mac, is_usable: true })
             }));
-            if group.sends_router_adverts {
-                addresses.router_adverts.extend(self.build_router_adverts(group, inputs));
-            }
         }
+        let link = |name: &str| {
+            let port: PortId = inputs.port_id(name)?;
+            let state = inputs.forwarding.ports.iter().find(|state| state.id == port);
+            let zone: &str = &inputs.port_configs[usize::from(port.0)].zone;
+            Some(AdvertisingLink {
+                port,
+                addresses: state.map_or(&[], |state| &state.addresses),
+                nat64_prefixes: inputs.policy.map(|it| it.nat64_prefixes_from(zone)).unwrap_or_default(),
+            })
+        };
+        addresses.router_adverts = self.advertised.build_router_adverts(groups, &link, inputs.now);
         local.virtual_addresses = Arc::new(addresses);
         local
-    }
-
-    /// Returns the router advertisements for a group: one per interface with a link-local virtual address,
-    /// carrying that interface's /64 prefixes and those that it has recently lost.
-    fn build_router_adverts(
-        &mut self,
-        group: &RedundancyGroup,
-        inputs: &HealthInputs<'_>,
-    ) -> Vec<RouterAdvertConfig> {
-        let mut adverts: Vec<RouterAdvertConfig> = Vec::new();
-        for (name, address) in &group.virtual_addresses {
-            let IpAddr::V6(v6) = address else { continue };
-            let Some(port) = inputs.port_id(name).filter(|_| v6.is_unicast_link_local()) else { continue };
-            if adverts.iter().any(|other| other.port == port) {
-                continue;
-            }
-            let state = inputs.forwarding.ports.iter().find(|state| state.id == port);
-            let nets = state.into_iter().flat_map(|state| &state.addresses);
-            let mut prefixes: Vec<Ipv6Net> = nets
-                .filter_map(|net| match net {
-                    IpNet::V6(net)
-                        if net.prefix_len() == SLAAC_PREFIX_LEN && !net.addr().is_unicast_link_local() =>
-                    {
-                        Some(net.trunc())
-                    }
-                    _ => None,
-                })
-                .collect();
-            prefixes.sort_unstable();
-            prefixes.dedup();
-            let deprecated_prefixes = self.recently_lost_advertised_prefixes(port, &prefixes, inputs.now);
-            adverts.push(RouterAdvertConfig {
-                group: group.id,
-                port,
-                link_local_source: Addr::from(*address),
-                prefixes,
-                deprecated_prefixes,
-            });
-        }
-        adverts
-    }
-
-    /// Returns the prefixes that an interface has recently lost, for example after a change of provider.
-    fn recently_lost_advertised_prefixes(
-        &mut self,
-        port: PortId,
-        prefixes: &[Ipv6Net],
-        now: Now,
-    ) -> Vec<Ipv6Net> {
-        for ((_, prefix), lost_at) in
-            self.advertised_prefix_lost_at.iter_mut().filter(|((at, _), _)| *at == port)
-        {
-            *lost_at = if prefixes.contains(prefix) { None } else { lost_at.or(Some(now)) };
-        }
-        prefixes
-            .iter()
-            .for_each(|prefix| _ = self.advertised_prefix_lost_at.entry((port, *prefix)).or_default());
-        let is_expired = |lost_at: &Option<Now>| {
-            lost_at.is_some_and(|at| now.ms_since(at) >= 1_000 * u64::from(DEPRECATED_PREFIX_LIFETIME_S))
-        };
-        self.advertised_prefix_lost_at.retain(|_, lost_at| !is_expired(lost_at));
-        let lost_on_port = self
-            .advertised_prefix_lost_at
-            .iter()
-            .filter(|((at, _), lost_at)| *at == port && lost_at.is_some());
-        lost_on_port.map(|((_, prefix), _)| *prefix).collect()
     }
 
     fn track_first_neighbour_replies(&mut self, groups: &[RedundancyGroup], inputs: &HealthInputs<'_>) {

@@ -86,6 +86,7 @@ fn evaluate_with_issues(
         services: &BTreeMap::new(),
         node_name: "fw-1",
         port_configs: &ports,
+        policy: None,
         forwarding,
         port_runtimes: &runtimes,
         yield_reasons,
@@ -119,7 +120,7 @@ fn healthy_node_has_no_penalty() {
     assert_eq!(addresses, [(1, "10.0.2.1".into()), (1, "fe80::1".into()), (0, "10.0.1.1".into())]);
     // Only /64 prefixes are advertised, because SLAAC uses no others. The link-local prefix is excluded.
     let [router] = &local.virtual_addresses.router_adverts[..] else { panic!("{local:?}") };
-    assert_eq!(router.prefixes, ["2001:db8:2::/64".parse::<Ipv6Net>().unwrap()]);
+    assert_eq!(router.settings.prefixes.current, ["2001:db8:2::/64".parse::<Ipv6Net>().unwrap()]);
 }
 
 // Fails if a prefix that the provider has withdrawn is not advertised as expired, or is advertised that way
@@ -137,7 +138,7 @@ fn withdrawn_prefix_is_advertised_as_deprecated() {
     let mut advertised_at = |forwarding: &ForwardingState, now| {
         let local = evaluate(&mut history, forwarding, false, now);
         let router = local.virtual_addresses.router_adverts[0].clone();
-        [router.prefixes, router.deprecated_prefixes]
+        [router.settings.prefixes.current, router.settings.prefixes.withdrawn]
             .map(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>())
     };
     let (old, new) = (vec!["2001:db8:2::/64".to_owned()], vec!["2001:db8:9::/64".to_owned()]);
@@ -204,6 +205,7 @@ fn down_port_reports_actual_cause() {
             services: &BTreeMap::new(),
             node_name: "fw-1",
             port_configs: &[port_config("outside"), port_config("inside")],
+            policy: None,
             forwarding: &forwarding,
             port_runtimes: &runtimes,
             yield_reasons: GroupYieldReasons::default(),
@@ -285,6 +287,7 @@ fn unable_drained_and_outdated_nodes_get_penalties() {
         services: &BTreeMap::new(),
         node_name: "fw-2",
         port_configs: &ports,
+        policy: None,
         forwarding: &forwarding,
         port_runtimes: &runtimes,
         yield_reasons: no_reasons,
@@ -384,6 +387,7 @@ fn evaluate_in_role(
         services: &BTreeMap::new(),
         node_name: "fw-1",
         port_configs: &[port_config("outside"), port_config("inside")],
+        policy: None,
         forwarding,
         port_runtimes: &PortRuntimeMap::default(),
         yield_reasons: GroupYieldReasons::default(),

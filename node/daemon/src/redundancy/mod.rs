@@ -4,6 +4,7 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `health` | Evaluates each group's monitors against the interfaces, neighbours and routes |
+//! | `router_adverts` | Determines the contents of the router advertisements |
 //! | `reconcile` | Keeps those inputs current, and sends the virtual addresses to the engines and interfaces |
 //! | `virtual_macs` | Lets the interfaces receive the virtual MAC addresses |
 //! | `standalone` | Activates groups on a standalone node |
@@ -27,6 +28,7 @@ mod notify;
 mod preferred_node;
 mod reconcile;
 pub(crate) mod report;
+mod router_adverts;
 mod standalone;
 mod virtual_macs;
 

@@ -87,6 +87,7 @@ async fn run_reconciler(core: &NodeCore, redundancy: &Arc<RedundancyState>, port
             node_id: core.id(),
             node_name: &core.name(),
             port_configs: &core.config.ports,
+            policy: policy.as_deref(),
             forwarding: &update.forwarding_state,
             port_runtimes,
             yield_reasons,

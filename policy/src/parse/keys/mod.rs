@@ -34,6 +34,7 @@ crate::table_keys! {
         "virtual_service": List(&Table(&VIRTUAL_SERVICE_KEYS)), Optional, format 9;
         "nat_pool": List(&Table(&NAT_POOL_KEYS)), Optional, format 3;
         "source_nat": List(&Table(&SOURCE_NAT_KEYS)), Optional, format 3;
+        "nat64": List(&Table(&NAT64_KEYS)), Optional, format 12;
         "destination_nat": List(&Table(&DESTINATION_NAT_KEYS)), Optional, format 3;
         "static_nat": List(&Table(&STATIC_NAT_KEYS)), Optional, format 3;
         "gateway": Table(&GATEWAY_KEYS), Optional, format 1;

@@ -5,8 +5,8 @@ use super::PROTOCOL;
 use crate::keys::ValueType::*;
 
 crate::table_keys! {
-    /// A NAT pool is a set of public IPv4 addresses for [`[[source_nat]]`](#source_nat). A policy can have up
-    /// to 256 pools, with up to 65536 addresses in total.
+    /// A NAT pool is a set of public IPv4 addresses for [`[[source_nat]]`](#source_nat) and
+    /// [`[[nat64]]`](#nat64). A policy can have up to 256 pools, with up to 65536 addresses in total.
     pub(crate) const NAT_POOL_KEYS {
         /// Name of the pool. The names `keep`, `group` and `interface` are reserved.
         "name": Text("name"), Required, format 3;
@@ -44,6 +44,32 @@ crate::table_keys! {
         /// (masquerading), and needs a standalone node. `"keep"` prevents later entries from translating the
         /// traffic.
         "address": Text(r#"`"group"`, `"interface"`, a pool name or `"keep"`"#), Required, format 3;
+    }
+
+    /// A `[[nat64]]` entry lets [IPv6 clients reach IPv4 servers](../operating/ipv6-only.md). Entries are
+    /// evaluated in file order, and the first match applies. A flow to a prefix that matches no entry is dropped.
+    /// A policy can have up to 256 entries, with up to four different prefixes.
+    pub(crate) const NAT64_KEYS {
+        /// Name of the entry.
+        "name": Text("name"), Required, format 12;
+        /// Comment on the entry.
+        "description": Text("text"), Optional, format 12;
+        /// Zone of the clients.
+        "from": Text(r#"zone name or `"any"`"#), Required, format 12;
+        /// Zone of the servers, which the IPv4 route determines.
+        "to": Text(r#"zone name or `"any"`"#), Literal(r#""any""#), format 12;
+        /// IPv6 addresses of the clients.
+        "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Literal(r#""any""#), format 12;
+        /// IPv4 addresses of the servers. Use their real addresses, because destination NAT has already been
+        /// applied.
+        "destination": Texts(r#"address sets, prefixes, addresses or `"any"`"#),
+            Literal(r#""any""#), format 12;
+        /// Clients reach an IPv4 address by putting this prefix in front of it. It must be a /96. The default
+        /// does not reach private addresses or 100.64.0.0/10.
+        "prefix": Text("IPv6 prefix"), Literal(r#""64:ff9b::/96""#), format 12;
+        /// The clients' public IPv4 address, as in [`[[source_nat]]`](#source_nat). A pool must not have
+        /// `full_cone`.
+        "address": Text(r#"`"group"`, `"interface"` or a pool name"#), Literal(r#""group""#), format 12;
     }
 
     /// A `[[destination_nat]]` entry [forwards IPv4 traffic for a public address](../operating/nat.md) to an

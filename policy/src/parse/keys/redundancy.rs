@@ -35,6 +35,9 @@ crate::table_keys! {
         /// If `true`, the active node sends IPv6 router advertisements on each port that has a link-local
         /// virtual address. Give the LANs such an address, but not the providers' networks.
         "advertise": Boolean, Literal("false"), format 1;
+        /// Up to three IPv6 addresses of DNS resolvers for each port, which the router advertisements [give to the
+        /// hosts](../operating/ipv6-only.md). This needs `advertise`, and a link-local virtual address on the port.
+        "advertise_dns": Map("port name", &Texts("IPv6 addresses")), Optional, format 12;
         /// The ports whose hosts are [spread over the healthy nodes](../operating/active-active.md#one-gateway-address).
         /// Each needs 1 to 16 of the group's `addresses`, and only one group can balance it.
         "balance": Texts("port names"), Optional, format 10;

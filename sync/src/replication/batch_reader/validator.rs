@@ -8,6 +8,7 @@ use crate::replication::record::{
 use crate::replication::shard::ReceivedBatchItem;
 use tidegate_dataplane::addr::{Addr, Tuple, is_icmp_query_port, proto};
 use tidegate_dataplane::engine::IdleQuery;
+use tidegate_dataplane::packet::is_martian_v4;
 use tidegate_dataplane::packet::is_routable_multicast;
 use tidegate_dataplane::session::EndReason;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -238,9 +239,8 @@ impl RecordValidator {
 }
 
 pub(super) fn validate_ipv4_tuple(wire: &WireTuple<[u8; 4]>) -> Result<Tuple, RejectReason> {
-    let is_martian = |a: [u8; 4]| matches!(a, [0 | 127 | 224.., ..] | [169, 254, ..]);
     let (src, dst) = (Addr::from_v4(wire.src), Addr::from_v4(wire.dst));
-    if is_martian(wire.src) || is_martian(wire.dst) && !is_multicast_flow(wire, dst) {
+    if is_martian_v4(wire.src) || is_martian_v4(wire.dst) && !is_multicast_flow(wire, dst) {
         return Err(RejectReason::InvalidTuple);
     }
     build_tuple(wire, src, dst)
@@ -258,12 +258,15 @@ pub(super) fn validate_ipv6_tuple(wire: &WireTuple<[u8; 16]>) -> Result<Tuple, R
     build_tuple(wire, src, dst)
 }
 
-/// Validates a session's NAT tuple. Only IPv4 sessions may carry one.
+/// Validates a session's NAT tuple. An IPv6 session has one only with NAT64, which a policy cannot have before
+/// format 12.
 fn validate_nat_tuple(wire: &WireNatEndpoints, private: &Tuple) -> Result<NatEndpoints, RejectReason> {
     let WireNatEndpoints { src, dst, src_port, dst_port } = *wire;
-    let public =
-        validate_ipv4_tuple(&WireTuple { src, dst, src_port, dst_port, protocol: private.protocol })?;
-    NatEndpoints::from_tuple(&public).filter(|_| private.src.is_v4()).ok_or(RejectReason::InvalidTuple)
+    let protocol: u8 = if private.src.is_v4() { private.protocol } else { proto::in_ipv4(private.protocol) };
+    let public = validate_ipv4_tuple(&WireTuple { src, dst, src_port, dst_port, protocol })?;
+    let is_translatable: bool = private.src.is_v4()
+        || matches!(protocol, proto::TCP | proto::UDP | proto::ICMP) && !private.dst.is_multicast();
+    NatEndpoints::from_tuple(&public).filter(|_| is_translatable).ok_or(RejectReason::InvalidTuple)
 }
 
 /// Returns true for a non-TCP tuple whose destination is a routed multicast group, as in the template session

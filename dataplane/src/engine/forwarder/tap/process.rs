@@ -12,7 +12,9 @@ use crate::engine::forwarder::process::count_verdict;
 use crate::engine::forwarder::recent_drops::PolicyDenial;
 use crate::engine::inspect::filter::SessionlessPacket;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
-use crate::engine::{BATCH_MAX, Forwarder, Frame, FrameBuffer, PacketOutbox, ShardState, Verdict};
+use crate::engine::{
+    BATCH_MAX, Forwarder, Frame, FrameBuffer, OutboxDisposition, PacketOutbox, ShardState, Verdict,
+};
 use crate::packet::{L4, peek_tuple};
 use crate::route::PortId;
 use crate::table::SlotId;
@@ -116,6 +118,7 @@ impl Forwarder {
         taps.received_frame.clear();
         taps.received_frame.extend_from_slice(frame.data());
         let (outbox_len, copy_count) = (self.outbox.len(), self.outbox.extra_egress_copy_requests().len());
+        let forwarded_before: u64 = state.counters.forwarded_packets;
         let queued_before =
             (state.counters.queued_packets.parked_awaiting_session, self.parked_and_held_packet_counts().1);
         let (verdict, matched) = match self.classify_frame(state, frame, batch_index.unwrap_or(0), now) {
@@ -125,7 +128,11 @@ impl Forwarder {
             }
             Err(verdict) => (verdict, None),
         };
-        let disposition = match verdict {
+        // NAT64 forwards a packet through the outbox.
+        let translated: Option<(PortId, Tuple)> = (state.counters.forwarded_packets != forwarded_before)
+            .then(|| translation_in_outbox(&self.outbox, outbox_len, &taps.received_frame))
+            .flatten();
+        let disposition = match translated.map_or(verdict, |(port, _)| Verdict::Transmit(port)) {
             Verdict::Transmit(port) => PacketDisposition::Forwarded(port),
             Verdict::Drop(reason) => PacketDisposition::Dropped(reason),
             Verdict::Consumed
@@ -150,13 +157,19 @@ impl Forwarder {
             false => (disposition, PacketDisposition::Transmitted(frame.port)),
         };
         if let PacketDisposition::Forwarded(_) = disposition {
-            matched.metadata.translated_tuple = peek_tuple(frame.data())
+            matched.metadata.translated_tuple = translated
+                .map_or_else(|| peek_tuple(frame.data()), |(_, tuple)| Some(tuple))
                 .filter(|sent_tuple| Some(*sent_tuple) != peek_tuple(&received_frame));
         }
         taps.record(&matched, frame.port, disposition, &received_frame);
         taps.received_frame = received_frame;
         if let Verdict::Transmit(port) = verdict {
             taps.record(&matched, port, egress_disposition, frame.data());
+        }
+        if translated.is_some() {
+            for (port, data) in self.outbox.take_packets_for_taps(outbox_len) {
+                taps.record(&matched, port, egress_disposition, data);
+            }
         }
         taps.record_generated_packets(&matched, &mut self.outbox, outbox_len, copy_count, frame);
         count_verdict(state, verdict)
@@ -229,6 +242,15 @@ impl Forwarder {
         }
         (verdict, Some(matched))
     }
+}
+
+/// Returns the interface and the tuple of the outbox's packet at `index`, if it is not of the family of `received`.
+fn translation_in_outbox(outbox: &PacketOutbox, index: usize, received: &[u8]) -> Option<(PortId, Tuple)> {
+    let (OutboxDisposition::Transmit(port), sent) = outbox.packets_with_disposition().nth(index)? else {
+        return None;
+    };
+    let tuple: Tuple = peek_tuple(sent)?;
+    (tuple.dst.is_v4() != peek_tuple(received)?.dst.is_v4()).then_some((port, tuple))
 }
 
 impl Taps {

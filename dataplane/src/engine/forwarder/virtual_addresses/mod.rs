@@ -208,6 +208,7 @@ impl VirtualAddressState {
         ctx.packet.l4_info == L4::IcmpQuery { is_reply: false }
             && ctx.packet.fragmentation == Fragment::Unfragmented
             && self.is_virtual_address(ctx.tuple.dst)
+            && !ctx.tuple.is_nat64()
             && is_ping_allowed_from(policy, Some(ctx.zone), ctx.tuple.src)
     }
 
@@ -443,15 +444,9 @@ fn write_router_advert(
     lifetime_s: u16,
     requester: Option<NeighbourRequester>,
 ) -> Option<usize> {
-    let RouterAdvertConfig { link_local_source, prefixes, deprecated_prefixes, .. } = router;
-    let router = RouterAdvertisement {
-        source: *link_local_source,
-        mac,
-        has_mac_option,
-        lifetime_s,
-        prefixes,
-        deprecated_prefixes,
-    };
+    let RouterAdvertConfig { link_local_source, settings, .. } = router;
+    let router =
+        RouterAdvertisement { source: *link_local_source, mac, has_mac_option, lifetime_s, settings };
     build::router_advertisement(out, &router, requester)
 }
 

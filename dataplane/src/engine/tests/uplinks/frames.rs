@@ -16,10 +16,31 @@ pub(super) fn expiring_datagram(tuple: &Tuple) -> Vec<u8> {
 
 /// Builds an ICMP "time exceeded" error with which the receiver of a UDP datagram answers its sender.
 pub(super) fn time_exceeded(quoted: &Tuple) -> Vec<u8> {
+    time_exceeded_at(quoted.dst, quoted)
+}
+
+pub(super) fn time_exceeded_at(router: Addr, quoted: &Tuple) -> Vec<u8> {
     let (protocol, icmp_type) = if quoted.src.is_v4() { (proto::ICMP, 11) } else { (proto::ICMPV6, 3) };
     let mut message = vec![icmp_type, 0, 0, 0, 0, 0, 0, 0];
     message.extend(&transport(quoted, 0, (0, 0), "")[14..]);
-    ip_frame(&Tuple { protocol, ..quoted.reversed() }, DEFAULT_TTL, 2, message)
+    ip_frame(&Tuple { src: router, protocol, ..quoted.reversed() }, DEFAULT_TTL, 2, message)
+}
+
+/// Builds an echo request, or the reply if the tuple's source port is the pseudo port.
+pub(super) fn echo(tuple: &Tuple) -> Vec<u8> {
+    let is_reply = tuple.src_port == crate::addr::ICMP_ECHO_PSEUDO_PORT;
+    let [high, low] = if is_reply { tuple.dst_port } else { tuple.src_port }.to_be_bytes();
+    let types = if tuple.src.is_v4() { [8, 0] } else { [128, 129] };
+    ip_frame(tuple, DEFAULT_TTL, 2, vec![types[usize::from(is_reply)], 0, 0, 0, high, low, 0, 1])
+}
+
+/// Builds a segment of the handshake that announces the MSS 1460.
+pub(super) fn with_mss(tuple: &Tuple, flags: u8, seq_ack: (u32, u32)) -> Vec<u8> {
+    let frame = transport(tuple, flags, seq_ack, "");
+    let mut l4 = [&frame[frame.len() - 20..], &[2, 4, 5, 0xb4]].concat();
+    l4[12] = 0x60;
+    l4[16..18].fill(0);
+    ip_frame(tuple, DEFAULT_TTL, 16, l4)
 }
 
 fn transport_with_ttl(tuple: &Tuple, ttl: u8, flags: u8, (seq, ack): (u32, u32), payload: &str) -> Vec<u8> {

@@ -9,6 +9,7 @@ mod ftp_data;
 mod generated;
 mod ipsec;
 mod loss;
+mod nat64;
 mod network;
 mod offload;
 mod pinning;
@@ -38,6 +39,8 @@ const V6: usize = 1;
 const HOST: [&str; 2] = ["10.2.0.2", "fd81:2::10"];
 /// A host on the Internet, which every provider can reach.
 const REMOTE: [&str; 2] = ["203.0.113.9", "2001:db8:ffff::9"];
+/// `REMOTE` as IPv6 clients address it through NAT64.
+const EMBEDDED_REMOTE: &str = "64:ff9b::203.0.113.9";
 /// The public addresses of `HOST` at providers A and B: a virtual address, and an address in the provider's
 /// IPv6 prefix.
 const PUBLIC_A: [&str; 2] = ["192.0.2.1", "2001:db8:1:cfc9::10"];

@@ -170,6 +170,8 @@ impl Site {
                 let to = Neighbour::receiving(port, &frame).expect("no neighbour has this MAC address");
                 Ok((to, parse_output(&frame)))
             }
+            // NAT64 forwards through the outbox.
+            Verdict::Consumed => Ok(self.generated.pop().expect("the packet is held")),
             other => Err(drop_reason(other)),
         }
     }

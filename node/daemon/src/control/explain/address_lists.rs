@@ -2,8 +2,7 @@
 
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_dataplane::addr::{Addr, Tuple};
-use tidegate_dataplane::names::ZoneId;
-use tidegate_rules::{Action, Policy, PolicyFile, RuleInfo};
+use tidegate_rules::{Action, Flow, Policy, PolicyFile, RuleInfo, TimedRules};
 use tidegate_sync::cluster::lists::AddressLists;
 
 /// Describes the first blocked prefix that covers any of the addresses in `addresses`.
@@ -47,14 +46,9 @@ pub(super) fn describe_matching_entries(
 
 /// Returns a remark if the policy refuses a new flow but still permits the same flow's existing sessions, and
 /// otherwise an empty string. The text is meant to be appended to the rule's description.
-pub(super) fn describe_retired_match(
-    policy: &Policy,
-    [from, to]: [ZoneId; 2],
-    flow: &Tuple,
-    is_dnat: bool,
-) -> &'static str {
+pub(super) fn describe_retired_match(policy: &Policy, flow: Flow<'_>) -> &'static str {
     let permits =
-        |policy: &Policy| policy.evaluate_with_dnat_flag(from, to, flow, is_dnat).action == Action::Permit;
+        |policy: &Policy| policy.evaluate_with_timed_rules(flow, TimedRules::Active).action == Action::Permit;
     if !permits(policy) && permits(policy.for_existing_sessions()) {
         "; existing sessions continue, because the address has only aged out of a list's DNS answers"
     } else {
@@ -90,7 +84,8 @@ rule = [{ name = "out", from = "a", to = "a", source = "any", destination = "cdn
         let has_remark = |last: u8| {
             let (src, dst) = (address(9).into(), address(last).into());
             let flow = Tuple { src, dst, src_port: 4000, dst_port: 443, protocol: 6 };
-            !describe_retired_match(&policy, [names.find_zone("a").unwrap(); 2], &flow, false).is_empty()
+            !describe_retired_match(&policy, Flow::new([names.find_zone("a").unwrap(); 2], &flow, false))
+                .is_empty()
         };
         assert_eq!([1, 2].map(has_remark), [true, false]);
     }

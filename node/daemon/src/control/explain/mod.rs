@@ -11,6 +11,7 @@
 //! | `balance` | The node that carries a host |
 //! | `limits` | The limit that the flow would reach |
 //! | `address_lists` | Blocks and address lists |
+//! | `nat64` | Refusals of NAT64, and widened rules |
 //! | `schedules` | Rules that are active only at some times |
 //! | `recent_failures` | The workers' records of recently failed flows |
 //! | `host` | Explaining a single address instead of a flow |
@@ -22,6 +23,7 @@ pub(super) mod host;
 mod invalid_addresses;
 mod limits;
 mod local_delivery;
+mod nat64;
 mod other_time;
 mod prediction;
 mod recent_failures;
@@ -71,7 +73,14 @@ impl FlowToExplain {
         let (src, dst) = (query.source.into(), query.destination.into());
         let mut tuple = Tuple { src, dst, src_port: 0, dst_port: 0, protocol: protocol_number };
         if query.source.is_ipv4() != query.destination.is_ipv4() {
-            return Err(ApiError::usage("the source and destination must both be IPv4 or both be IPv6"));
+            let policy = node.core.policy.active_policy().filter(|_| tuple.is_nat64());
+            let prefix = policy.and_then(|it| it.policy_file.nat64.first().map(|entry| entry.prefix));
+            let help =
+                prefix.map(|it| format!("\n  help: through NAT64, the destination is {}", it.embed(dst)));
+            return Err(ApiError::usage(format!(
+                "the source and destination must both be IPv4 or both be IPv6{}",
+                help.unwrap_or_default()
+            )));
         }
         if tuple.dst.is_multicast() {
             return Err(ApiError::usage(

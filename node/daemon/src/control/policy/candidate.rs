@@ -18,7 +18,7 @@ use tidegate_api::{CandidateLine, CandidateRequest, FlowRecord, WatchLine, Watch
 use tidegate_config::policy::check_at_current_time;
 use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
-use tidegate_rules::{Action, Policy, PolicyDecision};
+use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
 use tidegate_sync_net::blocking::run_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -154,26 +154,33 @@ fn policy_decision(
 ) -> Option<PolicyDecision> {
     let from: ZoneId = names.find_zone(&flow.from_zone)?;
     let to: ZoneId = names.find_zone(&flow.to_zone)?;
+    let received = Tuple {
+        dst: flow.destination.parse::<IpAddr>().ok()?.into(),
+        dst_port: flow.destination_port.unwrap_or(tuple.dst_port),
+        ..*tuple
+    };
+    let translated: Flow<'_> = Flow::translated([from, to], &received, tuple);
     // A flow record does not show IPv6 prefix translation. Like the dataplane when it re-evaluates a session,
     // assume that a destination with a translated prefix in the ingress zone was reached through that prefix.
-    let is_dnat: bool = flow.nat_destination.is_some()
+    let is_dnat: bool = translated.is_dnat
         || (!tuple.dst.is_v4()
             && policy.nat_rules().is_some_and(|nat| nat.prefix_nat_to_public(from, tuple.dst).is_some()));
-    Some(policy.evaluate_with_dnat_flag(from, to, tuple, is_dnat))
+    Some(policy.evaluate_with_timed_rules(Flow { is_dnat, ..translated }, TimedRules::Active))
 }
 
-/// Returns the tuple that rules match on, with the server's real address and port after destination NAT.
+/// Returns the tuple that rules match on, with the server's real address and port after NAT64 and destination NAT.
 fn post_dnat_tuple(flow: &FlowRecord) -> Option<Tuple> {
     let parse_address = |text: &str| text.parse::<IpAddr>().ok().map(Into::into);
     let is_icmp = matches!(flow.protocol_number, proto::ICMP | proto::ICMPV6);
     let port = flow.nat_destination_port.or(flow.destination_port);
-    Some(Tuple {
+    let tuple = Tuple {
         src: parse_address(&flow.source)?,
         dst: parse_address(flow.nat_destination.as_ref().unwrap_or(&flow.destination))?,
         src_port: flow.source_port.unwrap_or_default(),
         dst_port: if is_icmp { ICMP_ECHO_PSEUDO_PORT } else { port.unwrap_or_default() },
         protocol: flow.protocol_number,
-    })
+    };
+    Some(if tuple.is_nat64() { tuple.with_embedded_destination() } else { tuple })
 }
 
 #[cfg(test)]

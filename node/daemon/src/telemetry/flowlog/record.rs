@@ -6,7 +6,6 @@ use tidegate_api::{FlowRecord, WatchLine};
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{RefusedFlow, SessionEvent, SessionEventKind};
 use tidegate_dataplane::names::AppId;
-use tidegate_dataplane::session::replica::NatEndpoints;
 use tidegate_dataplane::time::{Now, UptimeClock};
 
 /// Converts engine timestamps to wall-clock time.
@@ -32,10 +31,9 @@ fn format_rfc3339(time: SystemTime) -> String {
 fn flow_record_from_tuple(
     names: &NameResolver,
     tuple: &Tuple,
-    nat_endpoints: Option<NatEndpoints>,
+    nat_tuple: Option<Tuple>,
     at: SystemTime,
 ) -> FlowRecord {
-    let nat_tuple = nat_endpoints.map(|endpoints| endpoints.tuple(tuple.protocol));
     let source =
         nat_tuple.filter(|nat_tuple| (nat_tuple.src, nat_tuple.src_port) != (tuple.src, tuple.src_port));
     let destination =
@@ -96,7 +94,12 @@ pub(crate) fn session_record(
         bytes: event.bytes_by_direction[0],
         reply_packets: event.packets_by_direction[1],
         reply_bytes: event.bytes_by_direction[1],
-        ..flow_record_from_tuple(names, &event.tuple, event.nat_endpoints, at)
+        ..flow_record_from_tuple(
+            names,
+            &event.tuple,
+            event.nat_endpoints.map(|it| it.tuple(event.tuple.protocol)),
+            at,
+        )
     }
 }
 

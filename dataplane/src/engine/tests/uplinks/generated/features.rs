@@ -130,9 +130,20 @@ address = "10.20.0.5"
 impl Features {
     pub(super) fn policy(&self) -> String {
         let uplinks = self.keep_sessions.map(uplink_tables).unwrap_or_default();
-        format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{uplinks}{}", self.scenario.1)
+        format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{uplinks}{}", with_nat64(self.scenario.1))
             .replace("[[zone]]", &format!("[[zone]]\nreverse_path = {}", self.checks_reverse_path))
     }
+}
+
+/// Repeats each `[[source_nat]]` of a scenario as a `[[nat64]]` for the LAN.
+pub(super) fn with_nat64(nat: &str) -> String {
+    let entries = nat.split("[[source_nat]]").skip(1).map(|keys| format!("[[nat64]]\nfrom = 'inside'{keys}"));
+    entries.chain([nat.to_owned()]).collect()
+}
+
+/// Returns the tuple by which a flow is routed.
+pub(super) fn routed(sent: Tuple) -> Tuple {
+    if sent.dst == ip(EMBEDDED_REMOTE) { sent.with_embedded_destination() } else { sent }
 }
 
 /// Returns the source addresses that a provider accepts.

@@ -54,6 +54,7 @@ fn honest_flows(features: &Features) -> Vec<(Place, Tuple)> {
                 .map(|(from, client)| (from, client, published_branch)),
         );
         flows.push((Tunnel, PHONE, REMOTE));
+        flows.push((At(Lan), [HOST[V6]; 2], [EMBEDDED_REMOTE; 2]));
     }
     let tuple = |src, dst, src_port| Tuple {
         src: ip(src),

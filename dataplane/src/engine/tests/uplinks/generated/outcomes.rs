@@ -24,7 +24,7 @@ impl Linux {
         let family = world.plan.scenario.2;
         let source = match world.best_line(world.health, &flow.sent) {
             _ if flow.from != Lan => flow.sent.dst,
-            _ if flow.sent.src != ip(HOST[family]) => flow.sent.src,
+            _ if flow.sent.src != ip(HOST[family]) && flow.sent.dst != ip(EMBEDDED_REMOTE) => flow.sent.src,
             ProviderA => ip(PUBLIC_A[family]),
             _ => ip(PUBLIC_B[family]),
         };
@@ -39,7 +39,7 @@ impl Linux {
         let health = world
             .health
             .map(|it| if it == UplinkHealth::Lossy && self.ignores_loss { UplinkHealth::Up } else { it });
-        let remote = if flow.from == Lan { flow.sent.dst } else { flow.sent.src };
+        let remote = if flow.from == Lan { features::routed(flow.sent).dst } else { flow.sent.src };
         !world.is_dead(flow.from) && world.delivers(world.best_line(health, &flow.sent), self.source, remote)
     }
 }
@@ -59,7 +59,10 @@ fn conversations(plan: &Plan, fault_ms: u64) -> Vec<Conversation> {
         (ProviderB, REMOTE, PUBLIC_B),
     ];
     let mut flows = Vec::new();
-    for (from, client, server) in parties.into_iter().chain(plan.rule.map(|_| (Lan, HOST, TRUNK))) {
+    let nat64 = (family == V4).then_some((Lan, [HOST[V6]; 2], [EMBEDDED_REMOTE; 2]));
+    for (from, client, server) in
+        parties.into_iter().chain(plan.rule.map(|_| (Lan, HOST, TRUNK))).chain(nat64)
+    {
         for kind in [Kind::Tcp, Kind::Udp, Kind::OneWay] {
             for start_ms in [0, FAULT_START_MS + fault_ms - 1_000] {
                 let (number, protocol) =

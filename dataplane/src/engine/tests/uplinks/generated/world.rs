@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::engine::tests::nat::parse_output;
+use crate::engine::tests::park::drain_outbox;
 use tidegate_health::uplink::{TICK_MS, UplinkHealth, UplinkMonitor, is_healthiest, is_selected};
 
 pub(super) const PROVIDERS: [Neighbour; 2] = [ProviderA, ProviderB];
@@ -85,7 +86,7 @@ impl Plan {
             "[[source_nat]]\nname = 'routed'\nsource = '198.18.7.0/24'\naddress = 'keep'\n\
              [[source_nat]]\nname = 'private'\nto = '{zone}'\ndestination = '10.30.0.0/16'\naddress = 'keep'\n\
              {}{PORT_FORWARD}{}",
-            self.scenario.1,
+            features::with_nat64(self.scenario.1),
             if self.shares_load { uplinks.replace("priority = 2", "priority = 1") } else { uplinks },
         )
     }
@@ -177,7 +178,7 @@ impl World {
         let (family, routes) = (self.plan.scenario.2, &self.site.cluster.nodes[0].engine.shard_state.routes);
         let hops: Vec<_> = self.selected(health).iter().map(|it| it.next_hop(family)).collect();
         let has_private_route = flow.dst == ip(HEAD_OFFICE[family]) && health[1] != UplinkHealth::Unusable;
-        let port = routes.best_hop(&hops, routes.flow_hash(flow)).unwrap().port;
+        let port = routes.best_hop(&hops, routes.flow_hash(&features::routed(*flow))).unwrap().port;
         let follows_rule = flow.src == ip(HOST[family]) && self.rule_table_has_route(health);
         if has_private_route || follows_rule || port == Some(WAN2) { ProviderB } else { ProviderA }
     }
@@ -225,9 +226,15 @@ impl World {
         frame[..12].copy_from_slice(&[port_mac(from.port()).0, from.mac().0].concat());
         let node = if from != Lan && self.plan.nodes == Nodes::Asymmetric { 2 } else { self.active_node };
         let (verdict, frame) = self.site.cluster.node(node).process(from.port(), frame);
+        // NAT64 forwards through the outbox.
+        let sent = match verdict {
+            Verdict::Transmit(port) => Some((port, frame)),
+            Verdict::Consumed => drain_outbox(self.site.cluster.node(node)).pop(),
+            _ => None,
+        };
         self.site.cluster.replicate();
         self.site.collect_generated();
-        let Verdict::Transmit(port) = verdict else { return None };
+        let (port, frame) = sent?;
         Some((Neighbour::receiving(port, &frame)?, parse_output(&frame).tuple))
     }
 }

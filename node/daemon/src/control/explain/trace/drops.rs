@@ -52,9 +52,10 @@ impl FlowTracer<'_> {
             DropReason::ZoneMismatch => ("zones", ZONE_MISMATCH.to_owned()),
             DropReason::PolicyBehind => ("policy", POLICY_BEHIND.to_owned()),
             DropReason::NoPolicy | DropReason::PolicyStale => ("policy", general),
-            DropReason::Blocked => {
-                ("block", describe_blocked_prefix(self.address_lists, &[src, dst]).unwrap_or(general))
-            }
+            DropReason::Blocked => (
+                "block",
+                describe_blocked_prefix(self.address_lists, &[src, dst, trace.addressed]).unwrap_or(general),
+            ),
             DropReason::UplinkLost => ("uplink", UPLINK_LOST.to_owned()),
             DropReason::NeighbourUnresolved => (
                 "neighbour",

@@ -50,6 +50,8 @@ pub(super) struct FlowTrace {
     pub(super) next_hop: Option<(PortId, Addr)>,
     /// The packet's tuple, with the real destination once the trace has found it.
     pub(super) real: Tuple,
+    /// The destination before any translation.
+    addressed: Addr,
     zones: [ZoneId; 2],
     decision: Option<PolicyDecision>,
     has_session: bool,
@@ -111,7 +113,7 @@ impl FlowTracer<'_> {
     /// Traces a packet until it reaches the engines. Also returns the question for them, unless it never does.
     pub(super) fn trace_to_engine(&self, flow: &FlowToExplain) -> (FlowTrace, Option<FlowQuery>) {
         let FlowToExplain { tuple, is_source_port_assumed, ingress } = *flow;
-        let mut trace = FlowTrace { real: tuple, ..FlowTrace::default() };
+        let mut trace = FlowTrace { real: tuple, addressed: tuple.dst, ..FlowTrace::default() };
         trace.explanation.policy_revision = Some(self.policy.revision());
         let Ok((ingress, zone)) = self.trace_arrival(&tuple, ingress, &mut trace) else {
             return (trace, None);

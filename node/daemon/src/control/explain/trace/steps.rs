@@ -1,7 +1,7 @@
 //! Describes each decision that the engine has reported.
 
 use super::{FlowTrace, FlowTracer, format_endpoint};
-use crate::control::explain::{address_lists, limits, schedules};
+use crate::control::explain::{address_lists, limits, nat64, schedules};
 use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, PathRule, UplinkRole};
@@ -26,6 +26,13 @@ impl FlowTracer<'_> {
             FlowStep::Zones(zones) => {
                 trace.zones = zones;
                 trace.add_step("zones", zones.map(|zone| self.names.zone_name(zone)).join(" -> "));
+            }
+            FlowStep::Nat64Entry(index) => {
+                let name: &str = self.policy_file.nat64.get(index).map_or("?", |it| &it.source_nat.name);
+                trace.add_step("nat64", format!("the entry {name} translates the flow to IPv4"));
+            }
+            FlowStep::Nat64Refused(refusal) => {
+                trace.add_failed_step("nat64", nat64::describe_refusal(refusal, &query.tuple, &trace.real))
             }
             FlowStep::Rule(decision) if decision.is_address_blocked => {}
             FlowStep::Rule(decision) => self.describe_rule(query, decision, trace),
@@ -74,10 +81,9 @@ impl FlowTracer<'_> {
     fn describe_rule(&self, query: &FlowQuery, decision: PolicyDecision, trace: &mut FlowTrace) {
         trace.decision = Some(decision);
         let (real, revision) = (trace.real, self.policy.revision());
-        let retired: &str =
-            address_lists::describe_retired_match(self.policy, trace.zones, &real, real != query.tuple);
         let index: Option<usize> = self.policy.rules().iter().position(|rule| Some(rule.id) == decision.rule);
-        let flow = Flow { zones: trace.zones, tuple: &real, is_dnat: real != query.tuple };
+        let flow = Flow::translated(trace.zones, &query.tuple, &real);
+        let retired: &str = address_lists::describe_retired_match(self.policy, flow);
         for skipped in
             schedules::describe_skipped_rules(self.policy, self.policy_file, self.time, flow, index)
         {
@@ -104,8 +110,9 @@ impl FlowTracer<'_> {
         let list_matches =
             address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, &real);
         let description = format!(
-            "{name}, line {} of revision {revision}: {action}{list_matches}{timing}{retired}",
-            rule.line
+            "{name}, line {} of revision {revision}: {action}{list_matches}{}{timing}{retired}",
+            rule.line,
+            nat64::describe_reach(self.policy_file, index, flow)
         );
         (trace.explanation.rule, trace.explanation.rule_line_number) = (Some(name), Some(rule.line));
         match decision.action {
@@ -181,9 +188,24 @@ fn describe_path_rule(rule: PathRule) -> String {
 }
 
 fn describe_translation(received: &Tuple, real: &Tuple) -> String {
-    if !received.dst.is_v4() {
-        return format!("prefix translation maps {} to the internal address {}", received.dst, real.dst);
+    if real.is_nat64() {
+        let embedded: Tuple = received.with_embedded_destination();
+        let dnat: Option<String> =
+            (embedded != *real).then(|| format!(", and {}", describe_dnat(&embedded, real)));
+        format!(
+            "in the NAT64 prefix, {} stands for {}{}",
+            received.dst,
+            embedded.dst,
+            dnat.unwrap_or_default()
+        )
+    } else if received.dst.is_v4() {
+        describe_dnat(received, real)
+    } else {
+        format!("prefix translation maps {} to the internal address {}", received.dst, real.dst)
     }
+}
+
+fn describe_dnat(received: &Tuple, real: &Tuple) -> String {
     let [public, server] = [received, real].map(|tuple| format_endpoint(tuple.dst, tuple.dst_port));
     format!("destination NAT translates {public} to {server}")
 }

@@ -81,7 +81,7 @@ fn validate_policy(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFil
     if file.nat_uses_interface_addresses() {
         let message = format!(
             "{name}: {INTERFACE_ADDRESS_NAT_ERROR}; nothing was changed\n  \
-             help: make the address a virtual address of a [[group]]. In source NAT, change `address = \
+             help: make the address a virtual address of a [[group]]. In source NAT and NAT64, change `address = \
              \"interface\"` to `address = \"group\"`. In destination NAT, set `destination` to the \
              virtual address"
         );

@@ -162,6 +162,8 @@ enum InformationElement {
     PostNaptDestinationTransportPort = 228,
     NatEvent = 230,
     FirewallEvent = 233,
+    PostNatSourceIpv6Address = 281,
+    PostNatDestinationIpv6Address = 282,
     ObservationTimeMilliseconds = 323,
 }
 use InformationElement::*;
@@ -190,22 +192,29 @@ const NAT_FIELDS: &[FieldSpecifier] = &[
     (PostNaptSourceTransportPort, 2),
     (PostNaptDestinationTransportPort, 2),
 ];
+const NAT_TO_IPV6_FIELDS: &[FieldSpecifier] = &[
+    (PostNatSourceIpv6Address, 16),
+    (PostNatDestinationIpv6Address, 16),
+    (PostNaptSourceTransportPort, 2),
+    (PostNaptDestinationTransportPort, 2),
+];
 /// nfdump dates every record by this field.
 const TIME_FIELDS: &[FieldSpecifier] = &[(ObservationTimeMilliseconds, 8)];
 const EVENT_FIELDS: &[FieldSpecifier] = &[(FirewallEvent, 1)];
 
-/// The templates, with IDs from 256: three for the original direction, then three for replies. Reply
-/// templates have no event fields, so that each event is reported only once.
-const TEMPLATES: [&[&[FieldSpecifier]]; 6] = [
+/// The templates, with IDs from 256: three for the original direction, then three for replies, then the two of
+/// NAT64. Reply templates have no event fields, so that each event is reported only once.
+const TEMPLATES: [&[&[FieldSpecifier]]; 8] = [
     &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS, EVENT_FIELDS],
     &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS, EVENT_FIELDS],
     &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
     &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS],
     &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS],
     &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS],
+    &[COMMON_FIELDS, IPV6_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
+    &[COMMON_FIELDS, IPV4_FIELDS, NAT_TO_IPV6_FIELDS, TIME_FIELDS],
 ];
 const FIRST_TEMPLATE_ID: u16 = 256;
-const REPLY_TEMPLATE_INDEX_OFFSET: usize = 3;
 
 fn template_fields(template: usize) -> impl Iterator<Item = FieldSpecifier> {
     TEMPLATES[template].iter().copied().flatten().copied()
@@ -247,10 +256,15 @@ impl IpfixMessageEncoder {
         while let Some(flow) =
             flows.get(count).filter(|_| message.bytes.len() + BYTES_PER_FLOW_MAX <= MESSAGE_BYTES_MAX)
         {
-            let original_template =
-                if flow.nat_tuple.is_some() { 2 } else { usize::from(!flow.tuple.src.is_v4()) };
-            let reply_record = (flow.packets_by_direction[1] > 0)
-                .then(|| (original_template + REPLY_TEMPLATE_INDEX_OFFSET, flow.reply_direction_flow()));
+            let [original_template, reply_template]: [usize; 2] =
+                match (flow.tuple.src.is_v4(), flow.nat_tuple) {
+                    (true, None) => [0, 3],
+                    (false, None) => [1, 4],
+                    (true, Some(_)) => [2, 5],
+                    (false, Some(_)) => [6, 7],
+                };
+            let reply_record =
+                (flow.packets_by_direction[1] > 0).then(|| (reply_template, flow.reply_direction_flow()));
             for (template, flow) in [(original_template, *flow)].into_iter().chain(reply_record) {
                 let record = template_fields(template).flat_map(|(element, length)| {
                     element_value(element, &flow, &ifindex).to_be_bytes().into_iter().skip(16 - length)
@@ -320,8 +334,8 @@ fn element_value(
         (DestinationIpv4Address | DestinationIpv6Address, _) => address(flow.tuple.dst),
         (SourceTransportPort, _) => exported_transport_ports(&flow.tuple)[0].into(),
         (DestinationTransportPort, _) => exported_transport_ports(&flow.tuple)[1].into(),
-        (PostNatSourceIpv4Address, _) => address(post_nat.src),
-        (PostNatDestinationIpv4Address, _) => address(post_nat.dst),
+        (PostNatSourceIpv4Address | PostNatSourceIpv6Address, _) => address(post_nat.src),
+        (PostNatDestinationIpv4Address | PostNatDestinationIpv6Address, _) => address(post_nat.dst),
         (PostNaptSourceTransportPort, _) => exported_transport_ports(&post_nat)[0].into(),
         (PostNaptDestinationTransportPort, _) => exported_transport_ports(&post_nat)[1].into(),
         (IngressInterface, _) => interface(flow.ingress_and_egress_interfaces[0]),
@@ -341,9 +355,13 @@ fn element_value(
         (FirewallEvent, FlowEventKind::Created) => 1,
         (FirewallEvent, FlowEventKind::Ended(_)) => 2,
         (FirewallEvent, FlowEventKind::Refused) => 3,
-        // NAT44 session create and delete (RFC 8158 section 4.3).
-        (NatEvent, FlowEventKind::Created) => 4,
-        (NatEvent, _) => 5,
+        // Session create and delete, for NAT44 and for NAT64 (RFC 8158 section 4.3).
+        (NatEvent, kind) => match (flow.tuple.src.is_v4(), kind == FlowEventKind::Created) {
+            (true, true) => 4,
+            (true, false) => 5,
+            (false, true) => 6,
+            (false, false) => 7,
+        },
     }
 }
 

@@ -1,0 +1,119 @@
+//! NAT64 in the forwarder (`docs/internals/nat64.md`): refuses the flows that must not be translated, and sends the
+//! translated packets.
+
+use super::{FlowDecider, Transmitter};
+use crate::addr::Addr;
+use crate::drops::DropReason;
+use crate::engine::flow_steps::Nat64Refusal;
+use crate::engine::packet_context::PacketContext;
+use crate::engine::path::FirstHop;
+use crate::engine::{ShardState, Verdict};
+use crate::packet::rewrite::NatRewrite;
+use crate::packet::{Packet, is_martian_v4, nat64};
+use crate::route::{Egress, TUNNEL_PORT};
+use crate::splitmix;
+use tidegate_rules::Nat64Prefix;
+
+impl FlowDecider<'_> {
+    /// Checks the addresses and the protocol of a first packet, whether or not it is for a NAT64 prefix.
+    #[inline]
+    pub(super) fn check_nat64_hosts(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+    ) -> Result<(), Nat64Refusal> {
+        if has_source_in_prefix(state, &ctx.packet) {
+            return Err(Nat64Refusal::SourceInPrefix);
+        }
+        if !ctx.tuple.is_nat64() {
+            return Ok(());
+        }
+        let (addressed, server): (Addr, Addr) = (ctx.packet.tuple.dst, ctx.tuple.dst);
+        let embedded: Addr = addressed.embedded_v4();
+        if embedded.to_v4().is_some_and(is_martian_v4) {
+            Err(Nat64Refusal::ReservedAddress)
+        } else if !Nat64Prefix::of(addressed).may_embed(embedded) {
+            Err(Nat64Refusal::PrivateAddress)
+        } else if state.routes.is_local_address(server)
+            || self.nat.virtual_addresses.is_virtual_address(server)
+            || state.nat.is_snat_address(&state.routes, server)
+            || state.is_peer_address(server)
+        {
+            Err(Nat64Refusal::OwnAddress)
+        } else if !nat64::is_translatable(&ctx.packet) {
+            Err(Nat64Refusal::Protocol)
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Returns true for an IPv6 packet from an address that only NAT64 may use.
+#[inline]
+pub(super) fn has_source_in_prefix(state: &ShardState, packet: &Packet) -> bool {
+    !packet.is_v4 && state.nat.nat_rules().is_some_and(|nat| nat.nat64().has_address(packet.tuple.src))
+}
+
+/// Returns the index of the `[[nat64]]` entry for a first packet that leaves by `hop`.
+pub(super) fn find_entry(
+    state: &ShardState,
+    ctx: &PacketContext,
+    hop: &FirstHop,
+) -> Result<usize, Nat64Refusal> {
+    if [ctx.ingress_port, hop.port].contains(&TUNNEL_PORT) {
+        return Err(Nat64Refusal::Tunnel);
+    }
+    let zones = [ctx.zone, hop.zone];
+    let entry = state
+        .nat
+        .nat_rules()
+        .and_then(|nat| nat.nat64().first_match(zones, ctx.packet.tuple.dst, &ctx.tuple));
+    entry.map(|(index, _)| index).ok_or(Nat64Refusal::NoEntry)
+}
+
+impl Transmitter<'_> {
+    /// Translates a packet that is prepared for its next hop into the other family, and queues the result in the
+    /// outbox. A frame cannot change its length.
+    #[inline(never)]
+    pub(super) fn send_translated(
+        &mut self,
+        state: &mut ShardState,
+        data: &mut [u8],
+        packet: &Packet,
+        egress: &Egress,
+        rewrite: &NatRewrite,
+    ) -> Verdict {
+        let refused = Verdict::Drop(DropReason::Nat64Refused);
+        // A route change can lead a live session into a tunnel.
+        if egress.is_relay || egress.port == TUNNEL_PORT {
+            return refused;
+        }
+        *self.ipv4_id_state = self.ipv4_id_state.wrapping_add(splitmix::GOLDEN_GAMMA);
+        let ipv4_id: u16 = splitmix::finalize(*self.ipv4_id_state) as u16;
+        if rewrite.quoted_packet_tuple.is_some() {
+            let write =
+                |out: &mut [u8]| nat64::translate_error(out, data, packet, rewrite, ipv4_id, egress.mtu);
+            if self.outbox.free_forwarding_slots() == 0 {
+                return Verdict::Drop(DropReason::TransmitFull);
+            } else if !self.outbox.push_forwarded(egress.port, write) {
+                return refused;
+            }
+        } else {
+            let Some(mut translated) = nat64::translate(data, packet, &rewrite.tuple, ipv4_id, egress.mtu)
+            else {
+                return refused;
+            };
+            let frame_count: usize = translated.remaining_frame_count();
+            if frame_count > self.outbox.free_forwarding_slots()
+                || !(0..frame_count)
+                    .all(|_| self.outbox.push_forwarded(egress.port, |out| translated.write_next(out)))
+            {
+                return Verdict::Drop(DropReason::TransmitFull);
+            }
+            state.counters.packets_fragmented += u64::from(frame_count > 1);
+        }
+        state.counters.forwarded_packets += 1;
+        state.counters.forwarded_bytes += u64::from(packet.ip_len());
+        Verdict::Consumed
+    }
+}
