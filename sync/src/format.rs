@@ -19,7 +19,7 @@
 //! | 9 | `[[virtual_service]]`; the service `dhcp-server`; `advertise` with a link-local address on only some ports; `keep_sessions` in `[[uplink]]`; `max_age_s` in `[[address_list]]`. State: more than 262,144 list prefixes. Replication: the end reason `path_changed`; the displacement claim; reconnecting SYNs; inherited counters. Heartbeats: minor failures and missing default routes in forwarding advertisements. |
 //! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
 //! | 11 | Policy: `virtual_mac` in `[[group]]`; `table` in `[[uplink]]`; `aging.displace_idle`. Replication: the latter's claim, and dormant sessions. Heartbeats: the peers that are owed restored sessions. |
-//! | 12 | Policy: `mss.all_tcp = "mtu"`; `[[schedule]]`; `schedule`, `expires` and `keep_sessions` in `[[rule]]`. Requests: the wall clock. |
+//! | 12 | Policy: `mss.all_tcp = "mtu"`; `[[schedule]]`; `schedule`, `expires` and `keep_sessions` in `[[rule]]`; `[[nat64]]`; `advertise_dns` in `[[group]]`. Replication: IPv6 sessions with a NAT tuple. Requests: the wall clock. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format

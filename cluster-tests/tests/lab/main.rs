@@ -114,6 +114,7 @@ mod smoke {
 
 mod both_hooks {
     mod asymmetric_routing;
+    mod nat64;
     mod path_mtu;
 }
 

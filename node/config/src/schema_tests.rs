@@ -24,6 +24,7 @@ uplink = [{ name = "a", interface = "a", gateway = "192.0.2.1" }]
 virtual_service = [{ name = "a", address = "192.0.2.254", application = "dns" }]
 nat_pool = [{ name = "a", addresses = "192.0.2.8" }]
 source_nat = [{ name = "a", address = "a" }]
+nat64 = [{ name = "a", from = "a" }]
 destination_nat = [{ name = "a", destination = "192.0.2.9", protocol = "tcp", address = "10.0.0.9" }]
 static_nat = [{ name = "a", zone = "a", outside = "192.0.2.10", inside = "10.0.0.10" }]
 gateway = { group = 1, certificate = "-----BEGIN CERTIFICATE-----\nMIIB\n-----END CERTIFICATE-----\n" }

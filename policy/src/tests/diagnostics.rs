@@ -61,7 +61,7 @@ action = "allow"
     let report = check(text, "p.toml");
     assert!(report.parsed_policy.is_none());
     let expected = "p.toml:1:1: error: unknown key `x` in the policy file
-  help: valid keys: timeouts, tcp, mss, session_ttl, log, replication, aging, limits, limit, group, uplink, virtual_service, nat_pool, source_nat, destination_nat, static_nat, gateway, auth_group, user, radius, wireguard, zone, address_set, address_list, application, schedule, rule
+  help: valid keys: timeouts, tcp, mss, session_ttl, log, replication, aging, limits, limit, group, uplink, virtual_service, nat_pool, source_nat, nat64, destination_nat, static_nat, gateway, auth_group, user, radius, wireguard, zone, address_set, address_list, application, schedule, rule
 p.toml:3:19: error: `initial_timeout` in [tcp] is `3`, which is out of range: expected an integer from 4 to 300
   help: the nearest allowed value is 4
 p.toml:4:1: error: unknown key `rst-invalidate` in [tcp]

@@ -269,6 +269,19 @@ destination_nat = [
         assert_eq!([true, false].map(is_refused), [true, false]);
     }
 
+    /// Fails if a block inside the prefix leaves the server open to IPv4 clients.
+    #[test]
+    fn nat64_addresses_are_refused_with_advice() {
+        let file = parse(
+            "zone = [{ name = 'lan' }]\ngroup = [{ id = 1, addresses = { wan = '192.0.2.1' } }]\n\
+             nat64 = [{ name = 'v6', from = 'lan' }]",
+        );
+        let check = |prefix: &str| check_prefix(&file, prefix.parse().unwrap(), false, true);
+        assert!(check("64:ff9b::c633:6407/128").unwrap_err().contains("`tidegate block 198.51.100.7`"));
+        assert!(check("192.0.2.1/32").unwrap_err().contains("NAT64 `v6` can share"));
+        assert_eq!(check("64:ff9b::/96"), Ok(Vec::new()));
+    }
+
     /// Fails if a wider prefix hides that the inside hosts stay unblocked, or cannot be blocked at all.
     #[test]
     fn wider_prefix_needs_confirmation() {

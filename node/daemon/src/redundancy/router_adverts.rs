@@ -100,3 +100,47 @@ fn track<T: Ord + Copy>(
     let removed = history.iter().filter(|((at, _), removed_at)| *at == port && removed_at.is_some());
     Advertised { current, withdrawn: removed.map(|((_, value), _)| *value).collect() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tidegate_dataplane::addr::Mac;
+    use tidegate_dataplane::packet::build::{RouterAdvertisement, router_advertisement};
+
+    /// Returns the options of the first group's advertisement, in hexadecimal.
+    fn options(history: &mut AdvertisementHistory, groups: &str, has_nat64: bool, now_s: u64) -> String {
+        let file = tidegate_policy::check(&format!("group = [{groups}]"), "p").parsed_policy.unwrap();
+        let link = |_: &str| {
+            let nat64_prefixes = Vec::from_iter(has_nat64.then_some(Nat64Prefix::WELL_KNOWN));
+            Some(AdvertisingLink { port: PortId(0), addresses: &[], nat64_prefixes })
+        };
+        let advert = history.build_router_adverts(&file.groups, &link, Now(1_000 * now_s)).remove(0);
+        let router = RouterAdvertisement {
+            source: advert.link_local_source,
+            mac: Mac([2; 6]),
+            has_mac_option: false,
+            lifetime_s: 1_801,
+            settings: &advert.settings,
+        };
+        let mut frame = [0; 1_500];
+        let len = router_advertisement(&mut frame, &router, None).unwrap();
+        frame[14 + 40 + 16..len].iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    /// The layouts are those of RFC 8781 section 4 and RFC 8106 section 5.1.
+    #[test]
+    fn prefix_and_resolver_are_advertised_and_withdrawn() {
+        let group = |id: u8, key: &str| {
+            format!("{{ id = {id}, addresses = {{ lan = 'fe80::{id}' }}, advertise = true{key} }}")
+        };
+        let (plain, dns) = (group(1, ""), ", advertise_dns = { lan = 'fd00::53' }");
+        let pref64 = |lifetime: &str| format!("2602{lifetime}0064ff9b0000000000000000");
+        let rdnss = |lifetime: &str| format!("190300000000{lifetime}fd000000000000000000000000000053");
+        let history = &mut AdvertisementHistory::default();
+        assert_eq!(options(history, &plain, false, 0), "");
+        assert_eq!(options(history, &group(1, dns), true, 1), pref64("0710") + &rdnss("0709"));
+        assert_eq!(options(history, &format!("{plain}, {}", group(2, dns)), true, 2), pref64("0710"));
+        assert_eq!(options(history, &plain, false, 3), pref64("0000") + &rdnss("0000"));
+        assert_eq!(options(history, &plain, false, 7_203), "");
+    }
+}

@@ -162,6 +162,7 @@ fn items_reach_their_shard_with_local_ids() {
     odd.origin.nat_endpoints = NatEndpoints::from_tuple(&public);
     let mut even = sample_session(&mut sender_names, 2);
     even.origin.tuple = Tuple { src: ipv6_addr(1), dst: ipv6_addr(2), ..even.origin.tuple };
+    even.origin.nat_endpoints = odd.origin.nat_endpoints;
     even.origin.superseded_session = Some(odd.origin.id);
     even.forwarded_bytes[1] = 7 << 33;
     even.forwarded_packets[1] = 1 << 23;
@@ -254,6 +255,12 @@ fn implausible_records_are_rejected_individually() {
         (RejectReason::InvalidTuple, |c| {
             let invalid = Tuple { src: Addr::from_v4([127, 0, 0, 1]), ..c.origin.tuple };
             c.origin.nat_endpoints = NatEndpoints::from_tuple(&invalid);
+        }),
+        // NAT64 does not translate this protocol.
+        (RejectReason::InvalidTuple, |c| {
+            let esp = Tuple { protocol: proto::ESP, src_port: 0, dst_port: 0, ..c.origin.tuple };
+            c.origin.nat_endpoints = NatEndpoints::from_tuple(&esp);
+            c.origin.tuple = Tuple { src: ipv6_addr(1), dst: ipv6_addr(2), ..esp };
         }),
         (RejectReason::InvalidAge, |c| c.idle_ms = 4_000_000_000),
         (RejectReason::InvalidAge, |c| c.age_ms = u64::MAX),

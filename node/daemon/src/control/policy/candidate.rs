@@ -189,7 +189,7 @@ mod tests {
     use crate::fake;
 
     /// Fails if a rule with `translated = true` misses flows with destination NAT or IPv6 prefix translation,
-    /// or matches other flows.
+    /// or matches other flows, such as those with NAT64 alone.
     #[test]
     fn translated_rule_matches_dnat_flows() {
         let text = format!(
@@ -205,6 +205,8 @@ mod tests {
             ("198.51.100.1", "10.0.0.5", None, Action::Deny),
             ("2001:db8:2::1", "fd00:1::5", None, Action::Permit),
             ("2001:db8:2::1", "fd00:2::5", None, Action::Deny),
+            ("2001:db8:2::1", "64:ff9b::c000:201", Some("10.0.0.5"), Action::Permit),
+            ("2001:db8:2::1", "64:ff9b::c000:201", Some("192.0.2.1"), Action::Deny),
         ] {
             let flow = FlowRecord {
                 protocol_number: proto::TCP,

@@ -63,6 +63,8 @@ pub(super) fn check_event(office: &mut Office, mut flows: Vec<OpenFlow>) {
             office.site.wait_ms(AFTER_GRACE_MS);
             translated.assert_restarts_at(office, Lan);
             flows.remove(0);
+            // The rule does not select the NAT64 client. Provider B has become a backup, where `keep_sessions` applies.
+            flows.retain(|flow| flow.origin.1.dst != ip(EMBEDDED_REMOTE) || flow.path.0 == At(ProviderA));
         }
         Event::BriefSummaryRoute => {
             let tuple = Tuple { dst: ip(ROUTED_HOST[family]), ..outbound(family, protocol, 4100) };

@@ -137,7 +137,9 @@ impl Features {
 
 /// Repeats each `[[source_nat]]` of a scenario as a `[[nat64]]` for the LAN.
 pub(super) fn with_nat64(nat: &str) -> String {
-    let entries = nat.split("[[source_nat]]").skip(1).map(|keys| format!("[[nat64]]\nfrom = 'inside'{keys}"));
+    let entries = nat.split("[[source_nat]]").skip(1).map(|keys| {
+        format!("[[nat64]]{}{keys}", if keys.contains("from =") { "" } else { "\nfrom = 'inside'" })
+    });
     entries.chain([nat.to_owned()]).collect()
 }
 
@@ -195,12 +197,12 @@ pub(super) fn add_rules(
     sources: Vec<IpNet>,
     provider: Neighbour,
 ) {
-    let default = ["0.0.0.0/0", "::/0"][family].parse().unwrap();
-    let lookup = |table, suppress_prefix_len| {
-        RoutingRule::match_all(default, RoutingAction::Lookup { table, suppress_prefix_len })
+    let defaults = ["0.0.0.0/0", "::/0"].map(|it| it.parse().unwrap());
+    let lookup = |family: usize, table, suppress_prefix_len| {
+        RoutingRule::match_all(defaults[family], RoutingAction::Lookup { table, suppress_prefix_len })
     };
-    let by_source = sources.into_iter().map(|from| RoutingRule { from, ..lookup(TableId(1), None) });
-    let rules = [lookup(TableId::MAIN, Some(0))].into_iter().chain(by_source);
-    builder.route_in_table(TableId(1), default, Route::Via(vec![provider.next_hop(family)]));
-    builder.set_routing_rules(rules.chain([lookup(TableId::MAIN, None)]));
+    let by_source = sources.into_iter().map(|from| RoutingRule { from, ..lookup(family, TableId(1), None) });
+    let rules = [lookup(family, TableId::MAIN, Some(0))].into_iter().chain(by_source);
+    builder.route_in_table(TableId(1), defaults[family], Route::Via(vec![provider.next_hop(family)]));
+    builder.set_routing_rules(rules.chain([V4, V6].map(|family| lookup(family, TableId::MAIN, None))));
 }

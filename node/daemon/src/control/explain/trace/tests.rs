@@ -91,7 +91,7 @@ fn route(port: u8, gateway: Option<&str>) -> Route {
     Route::Via(vec![NextHop { port: Some(PortId(port)), gateway: gateway.map(ip), weight: 1, mtu: None }])
 }
 
-/// Traces a TCP flow from 10.0.0.7. It arrives from zone `lan`, even if `change` alters the route back.
+/// Traces a TCP flow from 10.0.0.7 or fd00::7. It arrives from zone `lan`, even if `change` alters the route back.
 fn trace(
     policy_text: &str,
     change: impl FnOnce(&mut SnapshotBuilder),
@@ -122,8 +122,8 @@ fn trace(
     routes.add_neighbour(PortId(1), ip("198.51.100.1"), Mac([2, 0, 0, 0, 9, 9]));
     routes.local_address(ip("10.0.0.1"));
     change(&mut routes);
-    let tuple =
-        Tuple { src: ip("10.0.0.7"), dst: ip(to), src_port: 49_152, dst_port: port, protocol: proto::TCP };
+    let src = ip(if ip(to).is_v4() { "10.0.0.7" } else { "fd00::7" });
+    let tuple = Tuple { src, dst: ip(to), src_port: 49_152, dst_port: port, protocol: proto::TCP };
     let routes = routes.build();
     let ingress = (!routes.is_reverse_path_in_zone(&tuple, tuple.dst, names.find_zone("lan").unwrap()))
         .then_some(PortId(0));
@@ -255,4 +255,26 @@ fn reverse_path_is_checked_before_route_and_rules() {
     let genuine = trace(&strict, |_| (), "192.0.2.10", 443, None).explanation;
     assert_eq!((&*genuine.outcome, &*genuine.steps[1].kind), ("forwarded", "reverse_path"));
     assert_eq!(explain(route_source_to_wan, "192.0.2.10", 443).outcome, "forwarded");
+}
+
+/// Fails if the trace hides the IPv4 server, the entry, the reason for a refusal, or that a rule is widened.
+#[test]
+fn nat64_flow_shows_both_families() {
+    let policy = "zone = [{ name = 'lan' }, { name = 'wan' }]\n\
+        nat_pool = [{ name = 'public', addresses = '203.0.113.8' }]\n\
+        nat64 = [{ name = 'v6', from = 'lan', to = 'wan', prefix = 'fd64::/96', address = 'public' }]\n\
+        rule = [\n\
+        { name = 'no-ssh', from = 'lan', to = 'wan', source = '10.0.0.0/24', destination = 'any', application = 'ssh', action = 'deny' },\n\
+        { name = 'rest', from = 'lan', to = 'any', source = 'any', destination = 'any', application = 'any', action = 'permit' }]";
+    for (to, port, expected) in [
+        ("fd64::192.0.2.10", 443, &["stands for 192.0.2.10", "the entry v6", "203.0.113.8"][..]),
+        ("fd64::192.0.2.10", 22, &["no-ssh", "widened"]),
+        ("fd64::10.0.0.1", 443, &["10.0.0.1 is an address of a node"]),
+        ("fd64::10.0.0.9", 443, &["no [[nat64]] entry"]),
+    ] {
+        let add_lan =
+            |routes: &mut SnapshotBuilder| _ = routes.add_route("fd00::/64".parse().unwrap(), route(0, None));
+        let text = format!("{:?}", trace(policy, add_lan, to, port, None).explanation);
+        assert!(expected.iter().all(|it| text.contains(it)), "{text}");
+    }
 }

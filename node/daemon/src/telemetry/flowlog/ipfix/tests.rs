@@ -6,6 +6,7 @@ use super::message::MESSAGE_BYTES_MAX;
 use super::*;
 use std::collections::BTreeMap;
 use tidegate_dataplane::engine::{EngineEvent, SessionEvent, SessionEventKind};
+use tidegate_dataplane::session::replica::NatEndpoints;
 use tidegate_dataplane::session::{EndReason, State};
 use tidegate_dataplane::time::UptimeClock;
 use tidegate_netlink::KernelMirror;
@@ -115,6 +116,28 @@ fn decoded_record(change: impl FnOnce(&mut SessionEvent)) -> BTreeMap<u128, u128
     collector.decode_message(&exporter.encode_templates(0));
     collector.decode_message(&exporter.encode_flows(&[sample_flow(change).unwrap()], 0, |_| None).0);
     collector.records.remove(0)
+}
+
+/// Fails if a NAT64 session gets the IPv4 template, which would cut its client's address to 32 bits.
+#[test]
+fn nat64_records_have_the_client_and_the_ipv4_server() {
+    let address = |text: &str| text.parse::<std::net::IpAddr>().unwrap().into();
+    let (client, addressed) = (address("2001:db8::1"), address("64:ff9b::c633:6407"));
+    let flow = sample_flow(|e| {
+        (e.tuple.src, e.tuple.dst, e.packets_by_direction) = (client, addressed, [1, 1]);
+        e.nat_endpoints =
+            Some(NatEndpoints { src: [192, 0, 2, 1], dst: [198, 51, 100, 7], src_port: 5000, dst_port: 443 });
+    });
+    let (mut exporter, mut collector) = (IpfixMessageEncoder::new(1), Collector::default());
+    collector.decode_message(&exporter.encode_templates(0));
+    collector.decode_message(&exporter.encode_flows(&[flow.unwrap()], 0, |_| None).0);
+    let [original, reply] = &collector.records[..] else { panic!("{:?}", collector.records) };
+    let (public, server) = (0xc000_0201, 0xc633_6407);
+    assert_eq!(
+        [27, 28, 225, 226, 227, 230].map(|it| original[&it]),
+        [client.0, addressed.0, public, server, 5000, 7]
+    );
+    assert_eq!([8, 12, 281, 282].map(|it| reply[&it]), [server, public, addressed.0, client.0]);
 }
 
 #[test]
