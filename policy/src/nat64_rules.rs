@@ -1,10 +1,11 @@
-//! Reports the rules that mean something else for NAT64 flows than their addresses suggest.
+//! Reports the rules and the destination NAT entries that mean something else for NAT64 flows than their addresses suggest.
 
 use crate::report::DiagnosticCollector;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::BTreeMap;
 use tidegate_rules::{
-    Action, AddressRef, ApplicationRef, Nat64, Nat64Reach, PolicyFile, RangesByFamily, Rule, ranges_by_family,
+    Action, AddressRef, ApplicationRef, Nat64, Nat64Reach, PolicyFile, RangesByFamily, Rule, ZoneRef,
+    ranges_by_family,
 };
 
 /// Names each widened rule, and refuses one that would cut off all clients of an entry. `file` must be free of errors.
@@ -24,8 +25,43 @@ pub(crate) fn check_rules(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
             }
         } else if reach.is_widened {
             check_widened_rule(rule, &reach, entries.collect(), &mut coverage, r);
+        } else if let (Some(source), Some(entry)) = (&rule.list_conditions[0], entries.next())
+            && is_only_ipv4(file, &source.non_list_addresses)
+        {
+            let subject: String =
+                format!("rule `{}` is not widened, because its `source` has an address list", rule.name);
+            warn_of_escape(&subject, rule.text_offset, entry, r);
         }
     }
+    check_redirects(file, r);
+}
+
+/// Warns of exemptions and redirects that miss the NAT64 clients. A port forward that misses them opens nothing.
+fn check_redirects(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
+    for nat in &file.destination_nat {
+        let shares_zone = |entry: &&Nat64| {
+            let from: ZoneRef = entry.source_nat.from;
+            from == nat.from || [from, nat.from].contains(&ZoneRef::Any)
+        };
+        if let Some(entry) = file.nat64.iter().find(shares_zone)
+            && (nat.address.is_none() || nat.destination_addresses.contains(&Ipv4Net::default()))
+            && is_only_ipv4(file, &nat.source_addresses)
+        {
+            let subject: String = format!("destination_nat `{}` has only IPv4 sources", nat.name);
+            warn_of_escape(&subject, nat.text_offset, entry, r);
+        }
+    }
+}
+
+fn is_only_ipv4(file: &PolicyFile, side: &[AddressRef]) -> bool {
+    let is_ipv4 = |nets: &[IpNet]| nets.iter().all(|net| net.addr().is_ipv4());
+    !side.is_empty() && side.iter().all(|it| file.address_prefixes(it).is_some_and(is_ipv4))
+}
+
+fn warn_of_escape(subject: &str, offset: usize, entry: &Nat64, r: &mut DiagnosticCollector<'_>) {
+    let message: String =
+        format!("{subject}, so hosts can escape it through nat64 `{}`", entry.source_nat.name);
+    r.warn(offset, message, "add the hosts' IPv6 addresses to `source`".to_owned());
 }
 
 fn check_widened_rule<'a>(

@@ -73,7 +73,7 @@ pub(crate) fn parse_static_nat(
                 r.error(
                     inside_offset,
                     message,
-                    "use two IPv4 or two IPv6 addresses: NAT between IPv4 and IPv6 is not supported"
+                    "use two IPv4 or two IPv6 addresses; IPv6 clients reach IPv4 servers through [[nat64]]"
                         .to_string(),
                 );
             }

@@ -161,7 +161,7 @@ fn parse_virtual_addresses(
             continue;
         }
         for (offset, text) in ports.strings(port, r).unwrap_or_default() {
-            let Some(address) = parse_host_address(text, offset, r) else { continue };
+            let Some(address) = parse_on_link_address(text, offset, r) else { continue };
             let port: Arc<str> = port.into();
             let link = is_link_local(address).then(|| Arc::clone(&port));
             if let Some(first_offset) = seen.text_offsets_by_virtual_address.get(&(link.clone(), address)) {
@@ -259,7 +259,7 @@ fn parse_monitored_neighbour_address(
     virtual_addresses: &[(Arc<str>, IpAddr)],
     r: &mut DiagnosticCollector<'_>,
 ) -> Option<IpAddr> {
-    let address = parse_host_address(text, offset, r)?;
+    let address = parse_on_link_address(text, offset, r)?;
     let help = "set `neighbour` to a fixed address of the device to monitor; do not use a link-local address";
     if is_link_local(address) {
         let message = format!(
@@ -354,6 +354,11 @@ fn parse_advertised_resolvers(
     found
 }
 
+fn parse_on_link_address(text: &str, offset: usize, r: &mut DiagnosticCollector<'_>) -> Option<IpAddr> {
+    parse_host_address(text, offset, r)
+        .filter(|it| fields::refuse_inside_nat64_prefix((*it).into(), offset, r).is_some())
+}
+
 fn has_link_local_address(group: &RedundancyGroup, port: &str) -> bool {
     group.virtual_addresses.iter().any(|(name, address)| **name == *port && is_link_local(*address))
 }
@@ -406,7 +411,7 @@ fn parse_host_address(text: &str, offset: usize, r: &mut DiagnosticCollector<'_>
         IpAddr::V4(v4) if v4.is_link_local() => "a link-local IPv4 address",
         IpAddr::V4(v4) if matches!(v4.octets(), [0 | 240.., ..]) => "a reserved address",
         IpAddr::V6(v6) if v6.octets()[..12] == [0; 12] => "a reserved address",
-        _ => return fields::refuse_inside_nat64_prefix(address.into(), offset, r).map(|_| address),
+        _ => return Some(address),
     };
     r.error(
         offset,

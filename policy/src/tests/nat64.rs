@@ -131,6 +131,41 @@ fn widened_rules_are_named_or_refused() {
     assert_eq!(diagnostics(&format!("{SITE}{other_zone}{}", permit_all())), "");
 }
 
+// Fails if a restriction of some IPv4 hosts silently misses their NAT64 flows, or if the advice does not help.
+#[test]
+fn restrictions_that_are_not_widened_are_reported() {
+    let dnat =
+        |keys: &str| format!("[[destination_nat]]\nname = 'n'\nprotocol = 'udp'\nsource = [HOSTS]\n{keys}\n");
+    let list =
+        |source| "[[address_list]]\nname = 'bad'\n".to_owned() + &rule("r", "deny", source, "'any'", "ssh");
+    for (table, is_reported) in [
+        (list("[HOSTS, 'bad']"), true),
+        (list("'bad'"), false),
+        (dnat("from = 'a'\ndestination = 'any'\naddress = '10.0.0.53'"), true),
+        (dnat("destination = '192.0.2.1'\naddress = 'keep'"), true),
+        (dnat("from = 'b'\ndestination = '192.0.2.1'\naddress = 'keep'"), false),
+        (dnat("destination = '192.0.2.1'\naddress = '10.0.0.53'"), false),
+    ] {
+        let reports = |hosts| {
+            let text = diagnostics(&format!("{SITE}{}{}", table.replace("HOSTS", hosts), permit_all()));
+            assert!(!text.contains("error"), "{text}");
+            text.contains("can escape it through nat64 `lan`")
+        };
+        assert_eq!(
+            [reports("'10.1.0.0/24'"), reports("'10.1.0.0/24', 'fd00::/64'")],
+            [is_reported, false],
+            "{table}"
+        );
+    }
+}
+
+#[test]
+fn resolver_may_be_an_ipv4_server() {
+    let group = "[[group]]\nid = 2\naddresses = { inside = 'fe80::1' }\nadvertise = true\n\
+                 advertise_dns = { inside = '64:ff9b::198.51.100.53' }\n";
+    assert_eq!(diagnostics(&format!("{SITE}{group}{}", permit_all())), "");
+}
+
 #[test]
 fn entry_without_a_permit_rule_is_reported() {
     let permit = |source, destination| rule("p", "permit", source, destination, "any");
