@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //
 // The hosts of src/bench/closed_loop. The server reflects each UDP frame, and the client turns the reply into a request
-// of the next flow. The payload must be zero.
+// of the next flow. The payload must be zero. A NAT64 client only reflects the reply, so each frame keeps its flow.
 #include "frames.h"
+#include <linux/ipv6.h>
 #include <linux/udp.h>
 
 const volatile __u32 CLIENT_BASE = 0, SERVER = 0, SERVER_PORT = 0, FLOWS = 1, SETUP_PASSES = 0;
@@ -20,6 +21,12 @@ struct {
 struct udp_frame {
 	struct ethhdr eth;
 	struct iphdr ip;
+	struct udphdr udp;
+} __attribute__((packed, aligned(2)));
+
+struct udp6_frame {
+	struct ethhdr eth;
+	struct ipv6hdr ip;
 	struct udphdr udp;
 } __attribute__((packed, aligned(2)));
 
@@ -101,6 +108,31 @@ int client(struct xdp_md *ctx)
 	frame->udp.source = bpf_htons(port);
 	frame->udp.dest = bpf_htons(SERVER_PORT);
 	frame->udp.check = bpf_htons(fold(pseudo_sum + port + SERVER_PORT + length)) ?: 0xffff;
+	return send_back(ctx);
+}
+
+SEC("xdp")
+int nat64_client(struct xdp_md *ctx)
+{
+	__u64 *limit = variable(LIMIT), *requests = variable(REQUESTS), *collected = variable(COLLECTED);
+	struct udp6_frame *frame = (void *)(long)ctx->data, reply;
+
+	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IPV6) ||
+	    frame->ip.nexthdr != IPPROTO_UDP || !limit || !requests || !collected)
+		return XDP_PASS;
+	if (*requests >= *limit) {
+		++*collected;
+		return XDP_DROP;
+	}
+	++*requests;
+	reply = *frame;
+	__builtin_memcpy(frame->eth.h_dest, reply.eth.h_source, ETH_ALEN);
+	__builtin_memcpy(frame->eth.h_source, reply.eth.h_dest, ETH_ALEN);
+	frame->ip.hop_limit = IPDEFTTL;
+	frame->ip.saddr = reply.ip.daddr;
+	frame->ip.daddr = reply.ip.saddr;
+	frame->udp.source = reply.udp.dest;
+	frame->udp.dest = reply.udp.source;
 	return send_back(ctx);
 }
 

@@ -27,21 +27,8 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         start_idle_lab(ForwarderKind::Conntrack, false, stop)?,
     );
     let redirect: BareRedirect = BareRedirect::start(stop)?;
-    let mut compare = |case: &str, ours: &Lab, baseline: &str, theirs: &Lab| -> Result<BenchRow, LabError> {
-        let runs = (0..scale.rounds).map(|round| {
-            let [a, b] =
-                measure_alternating(round, |index| measure_gbit_per_s([ours, theirs][index], scale, stop))?;
-            progress(&format!("{NAME} {case}: tidegate {a:.2}, {baseline} {b:.2} Gbit/s"));
-            Ok(BenchRun::new(a, b))
-        });
-        Ok(METHOD.build_row(
-            case,
-            baseline,
-            "Gbit/s",
-            BetterWhen::Higher,
-            None,
-            runs.collect::<Result<_, LabError>>()?,
-        ))
+    let mut compare = |case: &str, ours: &Lab, baseline: &str, theirs: &Lab| {
+        compare_labs(case, [ours, theirs], baseline, &ours.plan().server.ipv4, scale, stop, progress)
     };
     let mut rows: Vec<BenchRow> = vec![compare("default offloads", &ours, "nf_conntrack", &kernel)?];
     rows.push(compare(
@@ -64,7 +51,32 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     Ok(rows)
 }
 
-fn measure_gbit_per_s(lab: &Lab, scale: &BenchScale, stop: &StopFlag) -> Result<f64, LabError> {
+/// Measures Tidegate's lab and the baseline's alternately. The client connects to `server`.
+pub(super) fn compare_labs(
+    case: &str,
+    labs: [&Lab; 2],
+    baseline: &str,
+    server: &str,
+    scale: &BenchScale,
+    stop: &StopFlag,
+    progress: &mut dyn FnMut(&str),
+) -> Result<BenchRow, LabError> {
+    let runs = (0..scale.rounds).map(|round| {
+        let [a, b] =
+            measure_alternating(round, |index| measure_gbit_per_s(labs[index], server, scale, stop))?;
+        progress(&format!("{NAME} {case}: tidegate {a:.2}, {baseline} {b:.2} Gbit/s"));
+        Ok(BenchRun::new(a, b))
+    });
+    let runs: Vec<BenchRun> = runs.collect::<Result<_, LabError>>()?;
+    Ok(METHOD.build_row(case, baseline, "Gbit/s", BetterWhen::Higher, None, runs))
+}
+
+fn measure_gbit_per_s(
+    lab: &Lab,
+    address: &str,
+    scale: &BenchScale,
+    stop: &StopFlag,
+) -> Result<f64, LabError> {
     let mut server = lab.server().command("iperf3");
     server.arg("--server").stderr(Stdio::null());
     let _server: ChildGuard = ChildGuard::start(server)?;
@@ -73,7 +85,7 @@ fn measure_gbit_per_s(lab: &Lab, scale: &BenchScale, stop: &StopFlag) -> Result<
         let output = run_in(
             Some(&lab.client()),
             "iperf3",
-            &["--json", "--parallel", "4", "--time", &seconds, "--client", &lab.plan().server.ipv4],
+            &["--json", "--parallel", "4", "--time", &seconds, "--client", address],
         )?;
         let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();
         bit_per_s = report["end"]["sum_received"]["bits_per_second"].as_f64().unwrap_or(0.0);

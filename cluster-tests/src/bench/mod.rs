@@ -16,6 +16,7 @@ pub mod inproc;
 pub mod instructions;
 pub mod listing;
 pub mod nat;
+pub mod nat64;
 mod netfilter;
 pub mod new_flows;
 mod ovs;
@@ -49,11 +50,12 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
 /// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 28] = [
+pub const BENCHMARKS: [(&str, BenchFn); 29] = [
     (closed_loop::NAME, closed_loop::run),
     (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
     (nat::NAME, nat::run),
+    (nat64::NAME, nat64::run),
     (asymmetric::NAME, asymmetric::run),
     (route_churn::NAME, route_churn::run),
     (bulk_tcp::NAME, bulk_tcp::run),

@@ -8,6 +8,7 @@
 
 mod ring;
 
+pub(super) use ring::CIRCULATING_FRAMES;
 pub use ring::{Ring, RingLoad};
 
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
@@ -21,7 +22,8 @@ pub const NAME: &str = "closed_loop";
 const FORWARDER_COUNT: usize = 4;
 /// The target for the ratio of a node with a virtual MAC address to one without.
 const VIRTUAL_MAC_TARGET: f64 = 0.9;
-const SMALL: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_virtual_mac: false };
+pub(super) const SMALL: RingLoad =
+    RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_nat64: false, has_virtual_mac: false };
 /// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
 const CASES: [(&str, RingLoad, Option<f64>); 5] = [
     ("1k", SMALL, Some(4.5)),
@@ -34,7 +36,7 @@ const PLACEMENTS: [(usize, &str); 2] =
     [(FORWARDER_CPU, "CPU 1: forwarder and hosts"), (GENERATOR_CPU, "CPU 0: hosts; CPU 1: forwarder")];
 
 /// Thousands of packets per CPU second, by placement, round and forwarder.
-type Rates = [Vec<[f64; FORWARDER_COUNT]>; PLACEMENTS.len()];
+pub(super) type Rates = [Vec<[f64; FORWARDER_COUNT]>; PLACEMENTS.len()];
 
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let mut rows = Vec::new();
@@ -63,7 +65,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
     Ok(rows)
 }
 
-fn measure(
+pub(super) fn measure(
     forwarders: [(ForwarderKind, RingLoad); FORWARDER_COUNT],
     scale: &BenchScale,
     stop: &StopFlag,
@@ -95,7 +97,7 @@ fn measure(
 }
 
 /// Compares two of the forwarders in the placement that is worse for the first.
-fn lower_row(
+pub(super) fn lower_row(
     case: &str,
     rates: &Rates,
     [ours, theirs]: [usize; 2],

@@ -11,9 +11,11 @@ use crate::bench::forwarder_lab::{
     FORWARDER_CPU, ForwarderKind, ForwarderLab, forwarder_cpu, has_one_cpu, run_script,
 };
 use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, missing_symbol_error};
+use crate::bench::nat64;
 use crate::bench::netfilter::add_nft_rules;
 use crate::bench::receive_thread::ReceiveThread;
 use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
+use crate::bench::tunnels::testbed::ChildGuard;
 use crate::lab::{Lab, VIRTUAL_GROUP_TOML, VIRTUAL_MAC, VIRTUAL_MAC_TOML};
 use crate::sys::StopFlag;
 use crate::traffic::PacketSocket;
@@ -25,7 +27,7 @@ const REQUESTS: u32 = 1;
 const COLLECTED: u32 = 2;
 const HAS_NEW_FLOWS: u32 = 3;
 /// A veth queue has 256 slots, so the test bed cannot lose a frame.
-const CIRCULATING_FRAMES: u64 = 240;
+pub(in crate::bench) const CIRCULATING_FRAMES: u64 = 240;
 /// The exchanges after which a flow is on the fast path.
 const SETUP_PASSES: u32 = 4;
 const HEADERS_LEN: usize = 42;
@@ -36,8 +38,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 pub struct RingLoad {
     pub flows: u32,
+    /// With NAT64, this is the length on the server's side.
     pub frame_len: usize,
     pub has_nat: bool,
+    /// True if the client uses IPv6. Each circulating frame is then one flow, and the kernel forwards through Tayga.
+    pub has_nat64: bool,
     /// True if the hosts send to a virtual MAC address where the forwarder is Tidegate.
     pub has_virtual_mac: bool,
 }
@@ -47,10 +52,11 @@ pub struct Ring {
     _hosts: Ebpf,
     variables: Array<MapData, u64>,
     injector: PacketSocket,
-    frame: Vec<u8>,
+    frames: Vec<Vec<u8>>,
     host_pids: Vec<i32>,
     /// The processes whose CPU time counts.
     node_pids: Vec<i32>,
+    _tayga: Option<ChildGuard>,
     forwarder: ForwarderLab,
 }
 
@@ -91,22 +97,33 @@ impl Ring {
             _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
         }
         let lab = forwarder.lab();
-        let mut hosts = attach_hosts(lab, BenchFlows::through_lab(load.flows), has_virtual_mac)?;
+        let tayga: Option<ChildGuard> = if load.has_nat64 { nat64::enable(lab, stop)? } else { None };
+        if let Some(tayga) = &tayga {
+            let pid: i32 = tayga.process()?.pid;
+            pin_process(pid, forwarder_cpu())?;
+            node_pids.push(pid);
+        }
+        let mut hosts = attach_hosts(lab, RingLoad { has_virtual_mac, ..load })?;
         let mut host_pids = Vec::new();
         for (host, port) in [(lab.client(), "outside"), (lab.server(), "inside")] {
             host_pids.push(ReceiveThread::start(&host, "eth0")?.pid);
             node_pids.push(ReceiveThread::start(&node, port)?.pid);
         }
         let injector = PacketSocket::open_sender(&node, "outside")?;
-        let mut frame = Vec::new();
-        etherparse::PacketBuilder::ethernet2(injector.mac(), interface_mac(&lab.client(), "eth0")?)
-            .ipv4([0; 4], [0; 4], 1)
-            .udp(0, 0)
-            .write(&mut frame, &vec![0; load.frame_len - HEADERS_LEN])
-            .map_err(|error| LabError::CheckFailed(format!("cannot build a frame: {error}")))?;
+        let frames: Vec<Vec<u8>> =
+            first_replies([injector.mac(), interface_mac(&lab.client(), "eth0")?], load)?;
         let variables = hosts.take_map("variables").ok_or_else(|| missing_symbol_error("variables"))?;
         let variables = variables.try_into().map_err(bpf_error)?;
-        let mut ring = Ring { _hosts: hosts, variables, injector, frame, host_pids, node_pids, forwarder };
+        let mut ring = Ring {
+            _hosts: hosts,
+            variables,
+            injector,
+            frames,
+            host_pids,
+            node_pids,
+            _tayga: tayga,
+            forwarder,
+        };
         if kind.has_sessions() {
             ring.establish_flows(load.flows.into(), stop)?;
         }
@@ -190,7 +207,7 @@ impl Ring {
     ) -> Result<(), LabError> {
         self.variables.set(COLLECTED, 0, 0).map_err(bpf_error)?;
         self.variables.set(LIMIT, limit, 0).map_err(bpf_error)?;
-        let injected = self.injector.send_all((0..CIRCULATING_FRAMES).map(|_| &self.frame[..]));
+        let injected = self.injector.send_all(self.frames.iter().map(Vec::as_slice));
         let result =
             injected.map_err(|error| LabError::system("inject the frames", error)).and_then(|()| wait(self));
         self.variables.set(LIMIT, 0, 0).map_err(bpf_error)?;
@@ -225,8 +242,26 @@ impl Ring {
     }
 }
 
-fn attach_hosts(lab: &Lab, flows: BenchFlows, has_virtual_mac: bool) -> Result<Ebpf, LabError> {
-    let [a, b, c, d, e, f] = if has_virtual_mac { VIRTUAL_MAC } else { [0; 6] };
+/// Returns the frames that the client turns into its first requests.
+fn first_replies([source, destination]: [[u8; 6]; 2], load: RingLoad) -> Result<Vec<Vec<u8>>, LabError> {
+    let build = |number: u64| {
+        let (link, mut frame) = (etherparse::PacketBuilder::ethernet2(source, destination), Vec::new());
+        let ip = match load.has_nat64 {
+            true => link.ipv6(nat64::SERVER.octets(), nat64::CLIENT.octets(), 1),
+            false => link.ipv4([0; 4], [0; 4], 1),
+        };
+        let flows: BenchFlows = BenchFlows::through_lab(load.flows);
+        ip.udp(flows.server_port, flows.client_endpoint(number as u32).1)
+            .write(&mut frame, &vec![0; load.frame_len - HEADERS_LEN])
+            .map_err(|error| LabError::CheckFailed(format!("cannot build a frame: {error}")))?;
+        Ok(frame)
+    };
+    (0..CIRCULATING_FRAMES).map(build).collect()
+}
+
+fn attach_hosts(lab: &Lab, load: RingLoad) -> Result<Ebpf, LabError> {
+    let flows: BenchFlows = BenchFlows::through_lab(load.flows);
+    let [a, b, c, d, e, f] = if load.has_virtual_mac { VIRTUAL_MAC } else { [0; 6] };
     let mut programs = EbpfLoader::new()
         .override_global("GATEWAY_MAC", &u64::from_ne_bytes([a, b, c, d, e, f, 0, 0]), true)
         .override_global("CLIENT_BASE", &u32::from(flows.client_base), true)
@@ -237,7 +272,8 @@ fn attach_hosts(lab: &Lab, flows: BenchFlows, has_virtual_mac: bool) -> Result<E
         .override_global("REDIRECTS", &u32::from(has_one_cpu()), true)
         .load(BPF_OBJECT)
         .map_err(bpf_error)?;
-    lab.client().run(|| attach_xdp(&mut programs, "client", "eth0"))??;
+    let client: &str = if load.has_nat64 { "nat64_client" } else { "client" };
+    lab.client().run(|| attach_xdp(&mut programs, client, "eth0"))??;
     lab.server().run(|| attach_xdp(&mut programs, "server", "eth0"))??;
     Ok(programs)
 }

@@ -20,7 +20,8 @@ use crate::traffic::snmp_value;
 use ForwarderKind::{BareRedirect, BareTcRedirect, Conntrack, Flowtable, TcMode, Tidegate};
 
 const FORWARDERS: [ForwarderKind; 6] = [Tidegate, TcMode, Flowtable, Conntrack, BareRedirect, BareTcRedirect];
-const UDP_LOAD: RingLoad = RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_virtual_mac: false };
+const UDP_LOAD: RingLoad =
+    RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_nat64: false, has_virtual_mac: false };
 const UDP_EXCHANGES: u64 = 10_000;
 const NEW_FLOWS: u64 = 4_000;
 const SESSION_CAPACITY: u32 = 32_768;

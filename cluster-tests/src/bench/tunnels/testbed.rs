@@ -42,7 +42,7 @@ impl ChildGuard {
     }
 
     /// Returns the process ID. Fails if the program has already exited.
-    pub(super) fn process(&self) -> Result<ProcessId, LabError> {
+    pub(in crate::bench) fn process(&self) -> Result<ProcessId, LabError> {
         let process = ProcessId::from_pid(self.0.id() as i32);
         process.ok_or_else(|| LabError::CheckFailed("a program of the bench has ended at once".into()))
     }
