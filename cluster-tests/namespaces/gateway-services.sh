@@ -2,15 +2,9 @@
 # Runs the recipes of docs/operating/gateway-services.md in a pair. Needs root, `tidegate` in the PATH, and `make setup`.
 set -euo pipefail
 here=$(dirname "$(readlink -f "$0")") page=gateway-services.md
-tools=$(readlink -f "$here/../../target/tools/services/root")
-libraries=$tools/usr/lib/$(uname -m)-linux-gnu
-# shellcheck source=cluster-tests/namespaces/plain.sh
-. "$here/plain.sh"
+# shellcheck source=cluster-tests/namespaces/programs.sh
+. "$here/programs.sh"
 
-start() { # MACHINE PROGRAM ARGUMENT...
-  spawn "$1" "$2-$1" env LD_LIBRARY_PATH="$libraries" KEA_{PIDFILE,LOCKFILE,DHCP_DATA}_DIR="$dir/$1" \
-    KEA_HOOKS_PATH="$libraries/kea/hooks" KEA_LFC_EXECUTABLE="$tools/usr/sbin/kea-lfc" "$tools/usr/sbin/$2" "${@:3}"
-}
 # MACHINE, with the configuration on stdin. The option -x keeps chrony away from the clock.
 start_chrony() {
   { cat; printf '%s\n' "pidfile $dir/$1/chrony.pid" 'bindcmdaddress /' 'cmdport 0'; } >"$dir/$1/chrony.conf"
@@ -18,12 +12,7 @@ start_chrony() {
 }
 start_programs() { # NUMBER
   local node=fw$1
-  {
-    recipe DNS
-    printf '%s\n' 'username: ""' 'chroot: ""' 'directory: ""' 'pidfile: ""' 'use-syslog: no' \
-      'forward-zone:' 'name: .' 'forward-addr: 198.51.100.1'
-  } >"$dir/$node/unbound.conf"
-  start "$node" unbound -d -c "$dir/$node/unbound.conf"
+  recipe DNS | start_unbound "$node"
   # Only fw1 has a time server of its own.
   { recipe NTP | sed "s/10.1.0.12/10.1.0.1$((3 - $1))/"; [ "$1" = 2 ] || echo 'local stratum 3'; } | start_chrony "$node"
   recipe DHCP | sed "/this-server-name/s/fw-1/fw-$1/; s|/var/lib/kea|$dir/$node|; s|/usr/lib/x86_64-linux-gnu|$libraries|" \

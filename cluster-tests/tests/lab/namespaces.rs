@@ -27,6 +27,11 @@ fn recipes_for_dns_ntp_and_dhcp_work() {
 }
 
 #[lab_test]
+fn recipes_for_ipv6_only_networks_work() {
+    assert_script_passes("ipv6-only.sh", &[]);
+}
+
+#[lab_test]
 fn standalone_node_keeps_wireguard_endpoints() {
     assert_script_passes("wireguard-restart.sh", &[]);
 }
