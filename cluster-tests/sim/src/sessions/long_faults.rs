@@ -38,8 +38,16 @@ impl SessionWorld {
                 self.start_protected_flows(roles, &[FlowKind::TcpIdle, FlowKind::TcpBusy])?;
                 self.cut_off(roles.faulty, 0..nodes);
                 self.set_aggressive_ageing(roles.faulty, true);
+                let ended_before: u64 = self.ended_session_count(roles.faulty);
                 // A replica with the long timeout has a grace period of more than 30 s.
                 self.run_for_ms(39_000)?;
+                // docs/reference/limits.md: the owner has forgotten that it only aged these connections.
+                let ended: u64 = self.ended_session_count(roles.faulty) - ended_before;
+                if roles.origin == roles.faulty && ended > self.plan.tombstone_capacity.into() {
+                    self.oracle
+                        .protected_sessions
+                        .retain(|flow, _| self.flows[*flow].kind != FlowKind::TcpIdle);
+                }
             }
             LongFault::ForgottenTombstones => self.overflow_tombstones(roles)?,
             LongFault::SingleLink => {
@@ -99,6 +107,12 @@ impl SessionWorld {
             self.run_for_ms(500)?;
         }
         Ok(())
+    }
+
+    /// Returns how many sessions a node has ended since its start.
+    fn ended_session_count(&self, node: usize) -> u64 {
+        let workers = self.machines[node].node.iter().flat_map(|node| &node.workers);
+        workers.flat_map(|it| it.engine.shard_state.counters().sessions_ended_by_reason).sum()
     }
 
     /// Starts flows on the origin, moves all traffic to the forwarder, and records that their sessions must
