@@ -59,7 +59,9 @@ pub(super) fn translate_header(
     // In UDP, 0 means that there is no checksum (RFC 768).
     if old != 0 || tuple.protocol != proto::UDP {
         let new: u16 = checksum::update_for_changed_word(old, removed, added);
-        *field = if new == 0 && tuple.protocol == proto::UDP { u16::MAX } else { new }.to_be_bytes();
+        // ICMP has no pseudo-header, so a message can be all zeros. Only 0xffff is then valid.
+        let avoids_zero: bool = matches!(tuple.protocol, proto::UDP | proto::ICMP);
+        *field = if new == 0 && avoids_zero { u16::MAX } else { new }.to_be_bytes();
     }
     Some(())
 }

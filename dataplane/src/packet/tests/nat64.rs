@@ -280,3 +280,11 @@ fn unsupported_packets_are_not_translated() {
         assert_eq!(translate(&frame, &to, 1500), Err(0), "{:?}", parse(&frame));
     }
 }
+
+#[test]
+fn echo_reply_of_zeros_gets_a_valid_checksum() {
+    let [v4, v6] = fixed_sides();
+    let frame = v6.ip(Kind::EchoReply).frame(&icmp_message(v6.addrs, 129, 0, &[0, 7, 0, 0]));
+    let frames = translate(&frame, &Side { ports: [0, 0], ..v4 }.tuple(Kind::EchoReply), 1500).unwrap();
+    assert_eq!(frames[0][34..], [0, 0, 0xff, 0xff, 0, 0, 0, 0]);
+}
