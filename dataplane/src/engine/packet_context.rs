@@ -78,6 +78,7 @@ impl PacketContext {
     }
 
     /// Returns true if `tuple` is the result of destination NAT.
+    #[inline]
     pub(super) fn has_dnat_tuple(&self) -> bool {
         self.tuple.is_dnat_of(&self.packet.tuple)
     }
@@ -94,6 +95,7 @@ impl PacketContext {
     }
 
     /// Returns true if destination NAT or prefix translation applies to the packet.
+    #[inline]
     pub(super) fn is_dnat_or_prefix_translated(&self) -> bool {
         self.is_prefix_translated || self.has_dnat_tuple()
     }
