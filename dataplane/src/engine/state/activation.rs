@@ -34,8 +34,9 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) joined_cluster_at: Now,
     /// If the policy restores earlier contents, the time in which they were last active.
     pub(in crate::engine) restored_period: Option<Range<Now>>,
-    /// The contents of the recent policies, each with the time of its activation, oldest first.
-    history: VecDeque<(u64, Now)>,
+    /// The contents of the recent policies, each with the time of its activation, oldest first. A trial that was
+    /// never confirmed has no contents here, so returning to it is no rollback.
+    history: VecDeque<(Option<u64>, Now)>,
 }
 
 impl Activation {
@@ -80,18 +81,23 @@ impl Activation {
         PolicyActivationStamp::from(self.generation.wrapping_sub(REMEMBERED_EDGES_MAX + 1))
     }
 
+    /// Records a new policy as confirmed.
     pub(in crate::engine) fn record_policy(&mut self, contents_hash: u64, now: Now) {
         self.activated_at = now;
-        match self.history.iter().rposition(|(hash, _)| *hash == contents_hash) {
+        let was_trial: bool = std::mem::take(&mut self.is_unconfirmed);
+        match self.history.iter().rposition(|(hash, _)| *hash == Some(contents_hash)) {
             // A confirmation activates the policy again.
             Some(index) if index + 1 == self.history.len() => return,
             index => {
                 self.restored_period = index.map(|index| self.history[index].1..self.history[index + 1].1)
             }
         }
+        if let Some((hash, _)) = self.history.back_mut().filter(|_| was_trial) {
+            *hash = None;
+        }
         if self.history.len() == REMEMBERED_POLICIES_MAX {
             self.history.pop_front();
         }
-        self.history.push_back((contents_hash, now));
+        self.history.push_back((Some(contents_hash), now));
     }
 }

@@ -195,7 +195,6 @@ impl ShardState {
 
     /// Activates a policy that needs no confirmation. Returns the previous policy.
     pub(in crate::engine) fn set_policy(&mut self, policy: Arc<Policy>) -> Option<Arc<Policy>> {
-        self.activation.is_unconfirmed = false;
         self.sessions.set_policy(&policy);
         self.limits.set_policy(&policy);
         self.nat.set_policy(&policy);

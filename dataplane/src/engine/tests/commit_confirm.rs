@@ -13,7 +13,7 @@ fn replace_permits(policy: &str, action: &str) -> String {
 }
 
 impl EngineLab {
-    fn set_unconfirmed_policy(&mut self, text: &str) {
+    pub(super) fn set_unconfirmed_policy(&mut self, text: &str) {
         self.set_policy(text);
         let policy = self.engine.shard_state.policy().unwrap().clone();
         self.engine.set_unconfirmed_policy(policy);

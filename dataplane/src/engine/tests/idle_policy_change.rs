@@ -72,3 +72,19 @@ fn only_a_rollback_withdraws_a_longer_timeout() {
         );
     }
 }
+
+// Fails if a trial that was never confirmed makes the next attempt with its text count as a rollback.
+#[test]
+fn repeating_an_expired_trial_is_no_rollback() {
+    let mut lab = EngineLab::new(&policy("a", "900"), 1_000);
+    lab.connect(4000, 80);
+    lab.wait_ms(100);
+    lab.set_unconfirmed_policy(&policy("a", "30"));
+    lab.wait_ms(2_000);
+    lab.set_policy(&policy("a", "900"));
+    lab.connect(4001, 80);
+    lab.wait_ms(2_000);
+    lab.set_policy(&policy("a", "30"));
+    lab.wait_ms(2_000);
+    assert_eq!(timeouts_s(&lab), [Some(900); 2]);
+}
