@@ -226,10 +226,10 @@ drop_reasons! {
     /// wait timed out and the policy drops such packets or they are for a tunnel on another node, or the
     /// session ended first.
     SetupUnacknowledged = "setup_unacknowledged"
-        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/failover.md#session-replication).",
+        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/session-replication.md).",
     /// Too many packets are already waiting for peers to acknowledge new sessions (`replication.setup_ack`).
     SetupQueueFull = "setup_queue_full"
-        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/failover.md#session-replication).",
+        => "Check `tidegate sync status` and the [`setup_ack` settings](../operating/session-replication.md).",
     /// The packet had to be passed to the worker thread that handles its flow, but that worker's queue was
     /// full.
     HandoverFull = "handover_full"

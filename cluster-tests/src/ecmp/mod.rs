@@ -21,6 +21,7 @@ use crate::sys::{Netns, StopFlag};
 use routing_daemon::RoutingDaemon;
 
 const MANUAL_PAGE: &str = include_str!("../../../docs/operating/active-active.md");
+const BGP_PAGE: &str = include_str!("../../../docs/operating/bgp.md");
 /// The addresses of the remote host. Flows to the second get source NAT.
 pub(crate) const REMOTE_ADDRESSES: [Ipv4Addr; 2] =
     [Ipv4Addr::new(198, 51, 100, 1), Ipv4Addr::new(198, 51, 100, 2)];
@@ -154,12 +155,12 @@ fn start_node_routing(
     edit_script: impl Fn(&str) -> String,
     stop: &StopFlag,
 ) -> Result<RoutingDaemon, LabError> {
-    let heading: &str = if suite == Suite::Bird { "### BIRD" } else { "### FRR" };
-    let config: String = code_block(MANUAL_PAGE, heading, 0)?
-        .replace("203.0.113.11", &format!("203.0.113.1{}", member.number()));
+    let heading: &str = if suite == Suite::Bird { "## BIRD" } else { "## FRR" };
+    let config: String =
+        code_block(BGP_PAGE, heading, 0)?.replace("203.0.113.11", &format!("203.0.113.1{}", member.number()));
     let mut daemon =
         RoutingDaemon::start(suite, member.netns(), &member.plan().dir, &with_lab_addresses(&config), stop)?;
-    daemon.follow_ready_file(&edit_script(code_block(MANUAL_PAGE, heading, 1)?))?;
+    daemon.follow_ready_file(&edit_script(code_block(BGP_PAGE, heading, 1)?))?;
     Ok(daemon)
 }
 

@@ -8,6 +8,8 @@ use crate::sys::deadline::Deadline;
 use crate::sys::{Netns, StopFlag};
 
 const PAGE: &str = include_str!("../../../docs/operating/several-pairs.md");
+const UPSTREAM_CONFIG: &str = include_str!("../../../deploy/routers/several-pairs-upstream.conf");
+const INSIDE_CONFIG: &str = include_str!("../../../deploy/routers/several-pairs-inside.conf");
 
 /// Nodes 1 and 2 serve 10.2.0.0/24, and nodes 3 and 4 serve 10.2.1.0/24.
 pub struct PairsSite<'a> {
@@ -35,12 +37,12 @@ impl<'a> PairsSite<'a> {
             inside_host.ip(&format!("address add 10.2.{}.1{} dev eth0", number / 10, number % 10))?;
         }
         let block = |index: usize| code_block(PAGE, "## Routes", index);
-        for line in block(3)?.lines() {
+        for line in block(1)?.lines() {
             lab.server().ip(line.trim_start_matches("ip "))?;
         }
         let mut daemons: Vec<RoutingDaemon> = Vec::new();
-        for (side, router) in [(1, lab.client()), (2, lab.server())] {
-            let (dir, config) = (lab.member(1).plan().dir.join(format!("router{side}")), block(side)?);
+        for (side, router, config) in [(1, lab.client(), UPSTREAM_CONFIG), (2, lab.server(), INSIDE_CONFIG)] {
+            let dir = lab.member(1).plan().dir.join(format!("router{side}"));
             daemons.push(RoutingDaemon::start(Suite::Bird, router, &dir, &with_lab_addresses(config), stop)?);
         }
         let prefixes: &str = block(0)?;

@@ -2,6 +2,7 @@
 
 use crate::Cli;
 use clap::{Arg, Args, Command, CommandFactory};
+use std::collections::BTreeMap;
 use tidegate_api::exit::Exit;
 use tidegate_snapshots::Snapshot;
 
@@ -58,6 +59,30 @@ fn for_reference_page(command: Command) -> Command {
         .mut_subcommands(for_reference_page)
 }
 
+/// Replaces the long description of an option with a link, if an earlier command has the same one.
+fn link_repeated_options(
+    command: Command,
+    path: &str,
+    first_paths: &mut BTreeMap<String, String>,
+) -> Command {
+    const WORDS_TO_REPEAT_MAX: usize = 15;
+    let command = command.mut_args(|argument| {
+        let help =
+            argument.get_long_help().or(argument.get_help()).map(ToString::to_string).unwrap_or_default();
+        let is_long: bool = help.split_whitespace().count() > WORDS_TO_REPEAT_MAX;
+        match first_paths.entry(help).or_insert_with(|| path.to_owned()) {
+            first if is_long && first != path => {
+                argument.long_help(format!("As in [`{first}`](#{})", first.replace(' ', "-")))
+            }
+            _ => argument,
+        }
+    });
+    command.mut_subcommands(|nested| {
+        let path: String = format!("{path} {nested}");
+        link_repeated_options(nested, &path, first_paths)
+    })
+}
+
 /// Returns clap-markdown's text from the first command on, without its subheadings, its lists of subcommands,
 /// and usage lines that only repeat the heading.
 fn markdown(command: &Command) -> String {
@@ -106,7 +131,8 @@ fn grouped_index(root: &Command) -> String {
 fn snapshot_of_command_page() {
     let filters = markdown(&tidegate_api::SessionQuery::augment_args(Command::new("filters")));
     let filters = filters[filters.find("\n* ").unwrap()..].to_owned();
-    let commands = markdown(&for_reference_page(Cli::command()));
+    let root = link_repeated_options(for_reference_page(Cli::command()), "tidegate", &mut BTreeMap::new());
+    let commands = markdown(&root);
     tidegate_snapshots::manual::check_page(
         "reference/cli.md",
         [("index", grouped_index(&Cli::command())), ("filters", filters), ("commands", commands)],

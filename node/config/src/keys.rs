@@ -285,7 +285,7 @@ tidegate_policy::table_keys! {
 
     /// `[ready]` makes the daemon maintain a *ready file*. The daemon removes the file whenever the node is
     /// not ready for traffic. The `tidegate-routes` service watches the file, and calls your script to
-    /// announce or withdraw the node's routes, so that [routers](../operating/active-active.md#bgp-routers) avoid a node that
+    /// announce or withdraw the node's routes, so that [routers](../operating/bgp.md) avoid a node that
     /// is not ready.
     pub(crate) const READY_KEYS {
         /// Path of the ready file. The daemon rewrites the file every second, so use a memory-backed path

@@ -110,7 +110,8 @@ pub enum Condition {
     ForeignForwardChain {
         table: String,
     },
-    /// The session table is full.
+    /// The session table is full. With `displace_idle`, a node reports this only while it refuses flows for lack of a
+    /// slot.
     TableFull,
     /// A limit is refusing new flows.
     LimitRefusesFlows(String),

@@ -141,7 +141,7 @@ fn send(world: &mut SessionWorld, number: usize, from_client: bool, flags: u8) {
         ready.get(number % world.machines.len())
     } else if number >= SAVED_CONNECTIONS && world.machines.len() == 2 {
         // As with ECMP, a repeated SYN takes the same path. Only a pair promises that this works: a third node's
-        // sessions can fill the links of two ready ones (`failover.md`).
+        // sessions can fill the links of two ready ones (`session-replication.md`).
         ready.get((number + usize::from(from_client)) % ready.len().max(1))
     } else {
         world.rng.pick(&ready)

@@ -108,7 +108,7 @@ crate::table_keys! {
     }
 
     /// `[replication]` controls failure detection and session replication between the nodes of a cluster. A
-    /// standalone node ignores this table. The [replication guide](../operating/failover.md#session-replication) explains when
+    /// standalone node ignores this table. The [replication guide](../operating/session-replication.md) explains when
     /// to change the defaults.
     ///
     /// The failure detection time is `heartbeat_interval_ms` × `heartbeat_misses`. The detection time must
