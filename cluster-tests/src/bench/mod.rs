@@ -17,6 +17,7 @@ pub mod instructions;
 pub mod listing;
 pub mod nat;
 pub mod nat64;
+mod nat64_lab;
 mod netfilter;
 pub mod new_flows;
 mod ovs;

@@ -32,6 +32,7 @@ mod model;
 pub mod names;
 mod nat;
 mod nat64;
+mod nat64_entry;
 mod objects;
 mod order;
 pub mod predefined;
@@ -78,7 +79,8 @@ pub use model::{
     TcpSettings, TimeWaitSetting, Timeouts,
 };
 pub use nat::{NatRules, PoolAddresses, TranslatedDestination};
-pub use nat64::{NAT64_PREFIXES_MAX, Nat64, Nat64Prefix, Nat64Reach, Nat64Rules};
+pub use nat64::{Nat64Reach, Nat64Rules};
+pub use nat64_entry::{NAT64_PREFIXES_MAX, Nat64, Nat64Prefix};
 pub use objects::{
     AddressList, AddressListCondition, AddressRef, AddressSet, Alg, Application, ApplicationRef,
     ApplicationTerm, ConfiguredIdleTimeout, PortRange, ServiceRef, Zone, ZoneRef, ZoneService,

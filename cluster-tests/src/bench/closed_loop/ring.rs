@@ -11,7 +11,7 @@ use crate::bench::forwarder_lab::{
     FORWARDER_CPU, ForwarderKind, ForwarderLab, forwarder_cpu, has_one_cpu, run_script,
 };
 use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, missing_symbol_error};
-use crate::bench::nat64;
+use crate::bench::nat64_lab;
 use crate::bench::netfilter::add_nft_rules;
 use crate::bench::receive_thread::ReceiveThread;
 use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
@@ -97,7 +97,7 @@ impl Ring {
             _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
         }
         let lab = forwarder.lab();
-        let tayga: Option<ChildGuard> = if load.has_nat64 { nat64::enable(lab, stop)? } else { None };
+        let tayga: Option<ChildGuard> = if load.has_nat64 { nat64_lab::enable(lab, stop)? } else { None };
         if let Some(tayga) = &tayga {
             let pid: i32 = tayga.process()?.pid;
             pin_process(pid, forwarder_cpu())?;
@@ -247,7 +247,7 @@ fn first_replies([source, destination]: [[u8; 6]; 2], load: RingLoad) -> Result<
     let build = |number: u64| {
         let (link, mut frame) = (etherparse::PacketBuilder::ethernet2(source, destination), Vec::new());
         let ip = match load.has_nat64 {
-            true => link.ipv6(nat64::SERVER.octets(), nat64::CLIENT.octets(), 1),
+            true => link.ipv6(nat64_lab::SERVER.octets(), nat64_lab::CLIENT.octets(), 1),
             false => link.ipv4([0; 4], [0; 4], 1),
         };
         let flows: BenchFlows = BenchFlows::through_lab(load.flows);
