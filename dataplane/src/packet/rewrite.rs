@@ -242,6 +242,7 @@ pub fn convert_to_echo_reply(frame: &mut [u8], l4: usize) -> Option<()> {
     Some(())
 }
 
+#[inline(always)]
 fn decrement_ttl(frame: &mut [u8], packet: &Packet) {
     let header = frame.get_mut(usize::from(packet.l3_offset)..).unwrap_or(&mut []);
     if !packet.is_v4 {
