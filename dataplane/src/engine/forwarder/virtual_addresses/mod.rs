@@ -377,7 +377,7 @@ impl VirtualAddressState {
 
     /// Handles an ARP or neighbour discovery message that claims `address` for `mac`, and reports it to the
     /// control plane with rate limiting. `is_request` is true if the claim is the source address of a
-    /// request. Returns a drop verdict, or `None` if `address` is not a virtual address on this interface.
+    /// request. Returns `None` if `address` is not a virtual address on this interface.
     fn handle_address_claim<F: Frame>(
         &mut self,
         link: &mut OnLink<'_>,
@@ -393,8 +393,9 @@ impl VirtualAddressState {
         let is_virtual_mac: bool = self.configured.virtual_macs.iter().any(|it| it.mac == mac);
         // This node's own frames may come back, from a hypervisor or on another interface on the same segment. With a
         // virtual MAC address, only the destination tells a peer's frame from those.
-        let may_be_own: bool =
-            is_virtual_mac && is_contested && !frame.data().starts_with(&link.routes.port(port)?.mac.0);
+        let is_for_this_node: bool =
+            link.routes.port(port).is_some_and(|it| frame.data().starts_with(&it.mac.0));
+        let may_be_own: bool = is_virtual_mac && is_contested && !is_for_this_node;
         // A broadcast that this node has not just sent is another router's. That is reported, but moves no group.
         let active_groups: &ActiveGroups = &self.active_groups;
         let is_foreign_broadcast: bool = frame.data()[0] & 1 != 0
@@ -421,7 +422,8 @@ impl VirtualAddressState {
                     .push(link.counters, EngineEvent::AddressConflict { port, address, mac, is_contested });
             }
         }
-        Some(DROP_WITHOUT_REPLY)
+        let answers_probe: bool = is_for_this_node && !is_request && !is_contested;
+        Some(if answers_probe { Verdict::Consumed } else { DROP_WITHOUT_REPLY })
     }
 }
 

@@ -141,6 +141,14 @@ fn standby_without_balance_repeats_probes_only_for_a_while() {
     assert!((11..=16).contains(&count(&mut node)));
 }
 
+/// Fails if the drop counters of an idle standby grow.
+#[test]
+fn answer_to_a_probe_is_no_drop() {
+    let mut node = VirtualAddressLab::new();
+    node.active_groups.set_active_peer(GROUP, Some(1));
+    assert_eq!(node.receive(OUT, &probe_reply(OUT, GATEWAY)), (Verdict::Consumed, vec![]));
+}
+
 /// The reply to the election's IPv6 probe goes to all hosts, but moves none.
 #[test]
 fn probe_replies_do_not_postpone_invitations() {
