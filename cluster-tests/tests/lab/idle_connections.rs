@@ -1,15 +1,12 @@
 //! Runs the remedies of the guide "Idle connections" with kernel TCP, behind source NAT.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
-
 use tidegate_lab::lab::{DEFAULT_POLICY, Routing, VIRTUAL_GROUP_TOML};
 
 use crate::common::cluster::{apply_policy_with_retry, start_cluster};
 use crate::common::ha_pair::make_active;
 use crate::common::replication::wait_in_sync;
 use crate::common::{TestLab, wait_until};
-use crate::tcp_resets::{assert_reset, open_connection};
+use crate::tcp_resets::{assert_both_reset, assert_works, open_connection};
 
 const GUIDE: &str = include_str!("../../../docs/operating/idle-connections.md");
 
@@ -25,18 +22,6 @@ fn start_pair(name: &str, routing: Routing) -> TestLab {
         start_cluster(name, 2, true, |spec| (spec.routing, spec.policy) = (routing, Some(policy() + group)));
     wait_in_sync(&lab);
     lab
-}
-
-fn exchange([client, server]: &mut [TcpStream; 2]) {
-    client.write_all(b"?").unwrap();
-    server.read_exact(&mut [0]).unwrap();
-    server.write_all(b"!").unwrap();
-    client.read_exact(&mut [0]).unwrap();
-}
-
-fn assert_both_reset([mut client, mut server]: [TcpStream; 2]) {
-    assert_reset(&mut client, "client");
-    assert_reset(&mut server, "server");
 }
 
 #[lab_test(repeat_after_stall)]
@@ -60,8 +45,8 @@ fn remedies_work_on_asymmetric_path() {
 
     assert_both_reset(silent);
     assert_eq!(lab.sessions(&["--policy", "database"]).unwrap().len(), 1);
-    exchange(&mut kept_alive);
-    exchange(&mut database);
+    assert_works(&mut kept_alive);
+    assert_works(&mut database);
     lab.json(&["session", "clear", "--policy", "database", "--yes"]).unwrap();
     assert_both_reset(database);
 }
@@ -76,7 +61,7 @@ fn survivor_resets_waiting_hosts() {
         let sessions = lab.member(2).sessions(&["--local"]).unwrap();
         sessions.iter().filter(|it| it["state"] == "established").count() == 2
     });
-    connections.iter_mut().for_each(exchange);
+    connections.iter_mut().for_each(assert_works);
     lab.member(1).kill().unwrap();
     connections.into_iter().for_each(assert_both_reset);
 }

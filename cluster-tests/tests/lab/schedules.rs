@@ -1,7 +1,6 @@
 //! Tests scheduled rules with real hosts. Each daemon has a wall clock that the test sets.
 
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::common::cluster::{
 use crate::common::ha_pair::make_active;
 use crate::common::replication::{wait_in_sync, wait_sessions_verified};
 use crate::common::{TestLab, start_lab, wait_until};
-use crate::tcp_resets::{assert_reset, open_connection};
+use crate::tcp_resets::{assert_both_reset, assert_works, open_connection};
 
 /// Sets the member's clock this far ahead. A running daemon sees that within two seconds.
 fn shift_clock(member: LabMember<'_>, shift: SignedDuration) {
@@ -66,18 +65,6 @@ fn is_open(lab: &TestLab, port: u16) -> bool {
     let address = lab.server_v4(port);
     let _listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
     connect(&lab.client(), address, Duration::from_millis(500)).is_ok()
-}
-
-fn assert_works([client, server]: &mut [TcpStream; 2]) {
-    client.write_all(b"?").unwrap();
-    server.read_exact(&mut [0]).unwrap();
-    server.write_all(b"!").unwrap();
-    client.read_exact(&mut [0]).unwrap();
-}
-
-fn assert_both_reset([mut client, mut server]: [TcpStream; 2]) {
-    assert_reset(&mut client, "client");
-    assert_reset(&mut server, "server");
 }
 
 fn start_pair(name: &str, witness: bool, rules: &str) -> (TestLab, u32) {

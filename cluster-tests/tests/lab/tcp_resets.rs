@@ -32,6 +32,18 @@ pub(crate) fn assert_reset(stream: &mut TcpStream, endpoint_name: &str) {
     assert_eq!(result, Err(ErrorKind::ConnectionReset), "the {endpoint_name}");
 }
 
+pub(crate) fn assert_works([client, server]: &mut [TcpStream; 2]) {
+    client.write_all(b"?").unwrap();
+    server.read_exact(&mut [0]).unwrap();
+    server.write_all(b"!").unwrap();
+    client.read_exact(&mut [0]).unwrap();
+}
+
+pub(crate) fn assert_both_reset([mut client, mut server]: [TcpStream; 2]) {
+    assert_reset(&mut client, "client");
+    assert_reset(&mut server, "server");
+}
+
 /// Fails unless both endpoints get a RST when either of them sends on an expired session.
 #[lab_test]
 fn j7_expired_session_resets_both_endpoints() {
