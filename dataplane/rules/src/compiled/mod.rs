@@ -377,7 +377,7 @@ impl Policy {
         self.rule_index_by_id.get(rule.0 as usize).is_some_and(|index| *index != u32::MAX)
     }
 
-    /// Returns the generation of the name IDs ([`NameRegistry::id_reuse_generation`]) when the policy was compiled.
+    /// Returns the generation of the name IDs (`NameRegistry::id_reuse_generation`) when the policy was compiled.
     /// IDs from another generation may have been reused for other names.
     pub fn name_registry_generation(&self) -> u32 {
         self.name_registry_generation

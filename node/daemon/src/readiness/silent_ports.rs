@@ -1,4 +1,4 @@
-//! Feeds the results of the port probes to [`PortProbeTracker`], and describes its findings.
+//! Feeds the results of the port probes to [`tidegate_health::port_probes`], and describes its findings.
 
 use crate::node::Node;
 use crate::redundancy::ElectionSnapshot;
