@@ -251,7 +251,7 @@ impl ReadinessIssue {
     }
 
     /// Returns the name of the interface, if the issue is that an interface carries no traffic.
-    pub(crate) fn failed_port(&self) -> Option<&str> {
+    pub fn failed_port(&self) -> Option<&str> {
         match self {
             Self::NoCarrier { port, .. } | Self::NotForwarding { port } => Some(port),
             _ => None,

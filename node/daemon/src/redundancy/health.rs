@@ -27,6 +27,8 @@ const CARRIER_SETTLING_MS: u64 = 1_500;
 const NEIGHBOUR_LOSS_SETTLING_MS: u64 = 2_000;
 /// The same for its return. A failed neighbour is asked every one or two seconds, and a request may be lost.
 const NEIGHBOUR_RETURN_SETTLING_MS: u64 = 4_000;
+/// Time in which a peer notices the same loss, lets it settle, and reports it to this node.
+const NEIGHBOUR_LOSS_REPORTED_MS: u64 = 3 * NEIGHBOUR_LOSS_SETTLING_MS;
 
 /// This node's priority, health and virtual addresses for all groups.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -156,8 +158,27 @@ pub(super) struct MonitorAndPrefixHistory {
 struct SettlingMonitor {
     monitor: HealthMonitor,
     is_up: bool,
+    /// The start of the last outage.
+    lost_at: Now,
     /// `None` unless the last change is still settling.
     settles_at: Option<Now>,
+}
+
+impl SettlingMonitor {
+    /// Returns true if a neighbour is back, and no peer still misses it. A standby then has no reason to wait. A peer may
+    /// not have reported a recent loss yet, but that must not delay the failover from a peer with a failed port.
+    fn is_back_for_all_nodes(&self, group: GroupId, inputs: &HealthInputs<'_>) -> bool {
+        let HealthMonitor::Neighbour(address) = self.monitor else { return false };
+        let ReadinessComparison { readiness_by_node, nodes_with_recent_report, .. } = inputs.comparison;
+        let reports = nodes_with_recent_report.iter().filter_map(|node| readiness_by_node.get(node));
+        let mut issues = reports.filter_map(|report| report.issues_by_group.get(&group.0)).flatten();
+        let loss = ReadinessIssue::MonitoredNeighbourUnreachable { address: address.to_string() };
+        self.is_up
+            && !nodes_with_recent_report.is_empty()
+            && issues.clone().all(|issue| *issue != loss)
+            && (inputs.now.ms_since(self.lost_at) >= NEIGHBOUR_LOSS_REPORTED_MS
+                || issues.any(|issue| issue.failed_port().is_some()))
+    }
 }
 
 impl MonitorAndPrefixHistory {
@@ -267,7 +288,8 @@ impl MonitorAndPrefixHistory {
                 _ if !is_up && before.settles_at.is_some() => None,
                 _ => after_ms(if is_up { NEIGHBOUR_RETURN_SETTLING_MS } else { NEIGHBOUR_LOSS_SETTLING_MS }),
             });
-            SettlingMonitor { monitor, is_up, settles_at: settles_at.filter(|at| inputs.now < *at) }
+            let lost_at: Now = before.filter(|it| is_up || !it.is_up).map_or(inputs.now, |it| it.lost_at);
+            SettlingMonitor { monitor, is_up, lost_at, settles_at: settles_at.filter(|at| inputs.now < *at) }
         };
         self.settling_monitors = uplinks.chain(neighbours).map(track).collect();
     }
@@ -281,7 +303,10 @@ impl MonitorAndPrefixHistory {
         inputs: &HealthInputs<'_>,
     ) -> Option<ReadinessIssue> {
         let issue = inputs.evaluate_monitor(monitor);
-        if !self.settling_monitors.iter().any(|it| it.monitor == *monitor && it.settles_at.is_some()) {
+        let is_settling = |it: &SettlingMonitor| {
+            it.monitor == *monitor && it.settles_at.is_some() && !it.is_back_for_all_nodes(group, inputs)
+        };
+        if !self.settling_monitors.iter().any(is_settling) {
             return issue;
         }
         (!inputs.active_groups.contains(&group)).then(|| issue.unwrap_or(ReadinessIssue::MonitorHoldDown))

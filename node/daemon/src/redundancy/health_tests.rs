@@ -382,6 +382,16 @@ fn evaluate_in_role(
     active_groups: &[GroupId],
     now: u64,
 ) -> LocalGroupState {
+    evaluate_beside_peer(history, forwarding, active_groups, &ReadinessComparison::default(), now)
+}
+
+fn evaluate_beside_peer(
+    history: &mut MonitorAndPrefixHistory,
+    forwarding: &ForwardingState,
+    active_groups: &[GroupId],
+    comparison: &ReadinessComparison,
+    now: u64,
+) -> LocalGroupState {
     let inputs = HealthInputs {
         uplink_ports: &["outside".to_owned()],
         services: &BTreeMap::new(),
@@ -393,33 +403,64 @@ fn evaluate_in_role(
         yield_reasons: GroupYieldReasons::default(),
         node_id: 1,
         active_groups,
-        comparison: &ReadinessComparison::default(),
+        comparison,
         now: Now(now),
     };
     history.evaluate_groups(&policy_groups(), &inputs)
 }
 
+fn peer_reports(issues: Vec<ReadinessIssue>) -> ReadinessComparison {
+    let report = tidegate_api::NodeReadiness { issues_by_group: [(1, issues)].into(), ..Default::default() };
+    ReadinessComparison {
+        readiness_by_node: [(2, report)].into(),
+        nodes_with_recent_report: [2].into(),
+        ..Default::default()
+    }
+}
+
+/// Returns a node's health every 100 ms, while its router is away for `outage_ms`.
+fn health_around_outage(
+    active_groups: &[GroupId],
+    outage_ms: std::ops::Range<u64>,
+    peer_issues_at: impl Fn(u64) -> Vec<ReadinessIssue>,
+) -> Vec<GroupHealth> {
+    let (mut history, mut without_router) = (MonitorAndPrefixHistory::default(), healthy_network());
+    without_router.neighbour_macs = Default::default();
+    let networks = [healthy_network(), without_router];
+    let health = |now| {
+        let (network, peer) =
+            (&networks[usize::from(outage_ms.contains(&now))], peer_reports(peer_issues_at(now)));
+        evaluate_beside_peer(&mut history, network, active_groups, &peer, now).groups[&GroupId(1)].clone()
+    };
+    (0..40_000).step_by(100).map(health).collect()
+}
+
 /// Fails if the active node looks worse than the standby at any time, or if a lasting difference has no effect.
 #[test]
 fn restarting_router_moves_no_group_whichever_node_notices_first() {
-    let mut without_router = healthy_network();
-    without_router.neighbour_macs = Default::default();
-    let networks = [healthy_network(), without_router];
-    let penalties = |active_groups: &[GroupId], outage_ms: std::ops::Range<u64>| -> Vec<_> {
-        let mut history = MonitorAndPrefixHistory::default();
-        let penalty = |now| {
-            let network = &networks[usize::from(outage_ms.contains(&now))];
-            evaluate_in_role(&mut history, network, active_groups, now).election_inputs[0].health_penalty
+    let long_outage = [8_500..17_000, 8_500..23_000, 11_500..17_000, 11_500..23_000].map(|it| (20_000, it));
+    for (returned_at, on_standby) in long_outage.into_iter().chain([(14_000, 8_500..10_500)]) {
+        let active = health_around_outage(&[GroupId(1)], 10_000..returned_at, |_| Vec::new());
+        // The standby's copy of the active node's report is 1.2 s old.
+        let reported = |now: u64| active[now.saturating_sub(1_200) as usize / 100].issues.clone();
+        let standby = health_around_outage(&[], on_standby.clone(), reported);
+        let is_harmless = |(active, standby): (&GroupHealth, &GroupHealth)| {
+            active.inputs.health_penalty <= standby.inputs.health_penalty.max(penalty::MINOR_ISSUE)
         };
-        (0..40_000).step_by(100).map(penalty).collect()
-    };
-    let active = penalties(&[GroupId(1)], 10_000..20_000);
-    for (lost_at, returned_at) in [(8_500, 17_000), (8_500, 23_000), (11_500, 17_000), (11_500, 23_000)] {
-        let standby = penalties(&[], lost_at..returned_at);
-        let is_harmless = |(active, standby): (&_, &_)| active <= standby || *active <= penalty::MINOR_ISSUE;
-        assert!(active.iter().zip(&standby).all(is_harmless), "{lost_at}..{returned_at}");
+        assert!(active.iter().zip(&standby).all(is_harmless), "{on_standby:?}");
+        assert_eq!([119, 121].map(|at| active[at].inputs.health_penalty), [0, 2]);
     }
-    assert_eq!((active[119], active[121], penalties(&[], 0..0)[121]), (0, 2, 0));
+}
+
+/// Fails if the active node keeps a group without carrier, because the standby's router has only just returned.
+#[test]
+fn returned_router_delays_no_failover_for_another_fault() {
+    let no_carrier = ReadinessIssue::NoCarrier { port: "inside".to_owned(), cause: PortDownCause::Unknown };
+    // After a long outage, the standby is ready before it learns of the fault.
+    for (lost_at, peer_issues) in [(10_000, vec![]), (19_000, vec![no_carrier])] {
+        let standby = health_around_outage(&[], lost_at..20_000, |_| peer_issues.clone());
+        assert_eq!([199, 200].map(|at| standby[at].inputs.health_penalty), [2, penalty::MINOR_ISSUE]);
+    }
 }
 
 #[test]

@@ -141,7 +141,7 @@ fn standby_without_balance_repeats_probes_only_for_a_while() {
     assert!((11..=16).contains(&count(&mut node)));
 }
 
-/// Fails if the drop counters of an idle standby grow.
+/// Fails if each probe adds to the drop counters of a standby.
 #[test]
 fn answer_to_a_probe_is_no_drop() {
     let mut node = VirtualAddressLab::new();
