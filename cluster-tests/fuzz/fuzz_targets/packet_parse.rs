@@ -115,7 +115,12 @@ fn assert_fragments_reassemble(forwarded: &[u8], packet: &Packet, mtu: u16) {
         payload.extend(&out[usize::from(packet.l3_offset) + header_len..len]);
         // An MTU of 68 bytes can split a TCP header, and the parser rejects fragmented ICMP errors.
         if let Err(reason) = parse(&out[..len], STRICT_OPTIONS) {
-            assert!(matches!(reason, DropReason::FragmentTiny | DropReason::IcmpMalformed), "{reason:?}");
+            // Only a whole ICMP error may come from a router in 169.254.0.0/16 or 240.0.0.0/4.
+            let is_from_router = reason == DropReason::Martian && matches!(packet.l4_info, L4::IcmpError(_));
+            assert!(
+                is_from_router || matches!(reason, DropReason::FragmentTiny | DropReason::IcmpMalformed),
+                "{reason:?}"
+            );
         }
     }
     assert_eq!(remaining, 0);
