@@ -450,6 +450,7 @@ fn restarting_router_moves_no_group_whichever_node_notices_first() {
         assert!(active.iter().zip(&standby).all(is_harmless), "{on_standby:?}");
         assert_eq!([119, 121].map(|at| active[at].inputs.health_penalty), [0, 2]);
     }
+    assert_eq!(health_around_outage(&[], 0..0, |_| Vec::new())[121].inputs.health_penalty, 0);
 }
 
 /// Fails if the active node keeps a group without carrier, because the standby's router has only just returned.
