@@ -35,7 +35,9 @@ start_pair '[metrics]\nlisten = "127.0.0.1:9477"' $rewire
 ip -n left neighbour replace 10.0.1.254 lladdr $mac dev $lan nud permanent
 ip -n right neighbour replace 10.0.2.254 lladdr $mac dev switch nud permanent
 start_transfer 10.0.1.11 10.0.2.254
-check_node 1
+# The nodes have the same priority, so the first to be ready is active.
+is_active 1 && active=1 || active=2
+check_node "$active"
 fail_over
 check_node "$survivor"
 at "$survivor" port list
