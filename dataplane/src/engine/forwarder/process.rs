@@ -207,18 +207,18 @@ fn lookup_prefixes_for_new_flows(
     slots: &[Option<SlotId>],
 ) {
     let Some(policy) = &state.policy else { return };
-    let is_new = |(_, slot): &(&mut PacketContext, &Option<SlotId>)| slot.is_none();
-    let mut new_flows: ArrayVec<&mut PacketContext, BATCH_MAX> =
-        contexts.iter_mut().zip(slots).filter(is_new).map(|(ctx, _)| ctx).collect();
-    if new_flows.is_empty() {
+    // `collect` would copy the whole array, however few flows it holds.
+    let mut tuples: ArrayVec<Tuple, BATCH_MAX> = ArrayVec::new();
+    tuples.extend(contexts.iter().zip(slots).filter(|(_, slot)| slot.is_none()).map(|(ctx, _)| ctx.tuple));
+    if tuples.is_empty() {
         return;
     }
-    let tuples: ArrayVec<Tuple, BATCH_MAX> = new_flows.iter().map(|ctx| ctx.tuple).collect();
     state.nat.prefetch_usual_ports(&tuples);
     let mut positions = [FlowPrefixPositions::default(); BATCH_MAX];
     policy.lookup_prefix_positions(&tuples, &mut positions[..tuples.len()]);
-    for (ctx, position) in new_flows.iter_mut().zip(positions) {
-        ctx.policy_prefix_position = Some(position);
+    let new_flows = contexts.iter_mut().zip(slots).filter(|(_, slot)| slot.is_none());
+    for ((ctx, _), position) in new_flows.zip(&positions) {
+        ctx.policy_prefix_position = Some(*position);
     }
 }
 
