@@ -80,6 +80,7 @@ fn l4_header_len_min(protocol: u8) -> u32 {
 ///
 /// Providers and cloud tunnels number their routers from 169.254/16 and 240/4, and path MTU discovery needs the
 /// errors of these routers. An ICMP error passes only with a session, and never opens one.
+#[inline(always)]
 pub(super) fn reject_martian_v4<const MULTICAST: bool>(
     src: [u8; 4],
     dst: [u8; 4],

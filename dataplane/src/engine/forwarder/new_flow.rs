@@ -183,7 +183,7 @@ impl FlowDecider<'_> {
         Ok(PermittedFlow { route, hop, decision, pinhole_match })
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn evaluate_rules(
         &self,
         policy: &Policy,

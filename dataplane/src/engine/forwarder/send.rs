@@ -80,7 +80,7 @@ impl Transmitter<'_> {
 
     /// Sends an ICMP error and returns a drop verdict if the packet exceeds the egress MTU and must not be
     /// fragmented (RFC 1191, RFC 8201). Otherwise returns `None`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn reject_if_too_big(
         &mut self,
         state: &mut ShardState,

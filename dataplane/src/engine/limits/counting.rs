@@ -193,7 +193,7 @@ impl Limits {
     }
 
     /// Makes the session part of exactly the counts in the bitmask `wanted`.
-    #[inline]
+    #[inline(always)]
     fn set_counts(
         &mut self,
         sessions: &mut Sessions,

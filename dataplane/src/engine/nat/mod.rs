@@ -407,7 +407,7 @@ impl NatState {
 
     /// Returns the tuple that rules, lists and limits see: the original direction, with the real addresses of both hosts.
     /// With NAT64, they are of two families.
-    #[inline]
+    #[inline(always)]
     pub(in crate::engine) fn policy_tuple(&self, sessions: &Sessions, slot: SlotId) -> Tuple {
         let original = sessions.original_tuple(slot);
         match self.nat_tuple(sessions, slot) {

@@ -53,7 +53,7 @@ impl PathSelector<'_> {
     }
 
     /// Returns the path with which the flow's session starts.
-    #[inline]
+    #[inline(always)]
     pub(in crate::engine) fn initial_path(
         &self,
         ctx: &PacketContext,

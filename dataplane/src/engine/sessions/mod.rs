@@ -317,7 +317,7 @@ impl Sessions {
         self.table.hot(slot).flags & hot_flag::NOT_REPLICATED != 0
     }
 
-    #[inline]
+    #[inline(always)]
     pub(in crate::engine) fn is_nat64(&self, slot: SlotId) -> bool {
         self.cold_lines(slot).flags & cold_flag::HAS_NAT != 0 && !self.hot(slot).low_addr.is_v4()
     }

@@ -70,7 +70,7 @@ impl Admission<'_> {
 
     /// Applies fair share, and displaces sessions until the flow has a slot. A flow that displaces a session is
     /// admitted whatever its share, because it leaves the other hosts as many free slots as before.
-    #[inline]
+    #[inline(always)]
     fn apply_fair_share(&mut self, flow: &NewFlow, handshake_age_ms_min: u64) -> Result<(), LimitHit> {
         let (is_critical, sessions_before): (bool, u32) =
             (flow.decision.may_use_session_reserve, self.sessions.len());

@@ -102,7 +102,7 @@ impl SessionSettings<'_> {
     }
 
     /// Sets the state of a session that is not TCP.
-    #[inline]
+    #[inline(always)]
     pub(super) fn set_flow_state(&mut self, slot: SlotId, state: State) {
         self.sessions.hot_mut(slot).connection_state = state as u8;
         self.uncount_as_unanswered(slot);
