@@ -15,7 +15,7 @@ use crate::common::cluster::{
 use crate::common::ha_pair::make_active;
 use crate::common::replication::{wait_in_sync, wait_sessions_verified};
 use crate::common::{TestLab, start_lab, wait_until};
-use crate::tcp_resets::{assert_both_reset, assert_works, open_connection};
+use crate::tcp_resets::{assert_both_reset, assert_works, open_connection, stop_listening};
 
 /// Sets the member's clock this far ahead. A running daemon sees that within two seconds.
 fn shift_clock(member: LabMember<'_>, shift: SignedDuration) {
@@ -63,8 +63,10 @@ fn expires_in(count: i64) -> String {
 
 fn is_open(lab: &TestLab, port: u16) -> bool {
     let address = lab.server_v4(port);
-    let _listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
-    connect(&lab.client(), address, Duration::from_millis(500)).is_ok()
+    let listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
+    let is_open = connect(&lab.client(), address, Duration::from_millis(500)).is_ok();
+    stop_listening(&listener);
+    is_open
 }
 
 fn start_pair(name: &str, witness: bool, rules: &str) -> (TestLab, u32) {

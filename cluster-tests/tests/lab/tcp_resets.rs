@@ -2,7 +2,7 @@
 //! gone, or it would wait indefinitely.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
 use tidegate_lab::lab::DEFAULT_POLICY;
 use tidegate_lab::traffic::connect;
@@ -10,12 +10,18 @@ use tidegate_lab::traffic::connect;
 use crate::common::tcp::reload_policy;
 use crate::common::{TestLab, WAIT_TIMEOUT, shared_lab, wait_until};
 
+/// Frees the port at once. A process that another test has just forked would keep a dropped listener open.
+pub(crate) fn stop_listening(listener: &TcpListener) {
+    socket2::SockRef::from(listener).shutdown(Shutdown::Both).unwrap();
+}
+
 /// Opens a connection through the node and sends data in both directions. Returns the client's and the
 /// server's sockets.
 pub(crate) fn open_connection(lab: &TestLab, address: SocketAddr) -> [TcpStream; 2] {
     let listener = lab.server().run(|| TcpListener::bind(address)).unwrap().unwrap();
     let mut client = connect(&lab.client(), address, WAIT_TIMEOUT).unwrap();
     let (mut server, _) = listener.accept().unwrap();
+    stop_listening(&listener);
     for stream in [&client, &server] {
         stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     }
