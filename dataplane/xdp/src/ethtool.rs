@@ -166,9 +166,12 @@ pub(crate) fn set_features(name: &str, feature_names: &[&str], is_on: bool) -> O
         change.feature_blocks[word][0] |= mask & changeable & ((requested ^ wanted) | (active ^ wanted));
         change.feature_blocks[word][1] |= mask & wanted;
     }
+    // Reading again without a change would take another program's change for the kernel's refusal.
+    let mut active = features.feature_blocks.map(|[_, _, active, _]| active);
     if change.feature_blocks.iter().any(|[to_change, _]| *to_change != 0) {
         ethtool_ioctl(name, &mut change);
+        active = active_features(name);
     }
     let (word, mask) = (*words_and_masks.first()?)?;
-    Some(active_features(name)[word] & mask == wanted & mask)
+    Some(active[word] & mask == wanted & mask)
 }
