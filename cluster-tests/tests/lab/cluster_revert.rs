@@ -119,8 +119,11 @@ fn pair_continues_after_both_nodes_were_reverted() {
         lab.member(node).terminate().unwrap();
         run("cp", &["-a", &directory(node), &(directory(node) + ".snapshot")]).unwrap();
         lab.member(node).start(&StopFlag::default()).unwrap();
+        // A snapshot with an entry that is not applied yet may hold a lost change, so the voter would stay stopped.
+        wait_converged(&lab);
+        let applied_index = |node| cluster_view(lab.member(node)).unwrap()["applied_index"].take();
+        wait_until("both have applied the election's entry", || applied_index(1) == applied_index(2));
     }
-    wait_converged(&lab);
     apply_policy(lab.member(1), &numbered_policy(1), &[]).unwrap();
     for node in [1, 2] {
         lab.member(node).terminate().unwrap();
