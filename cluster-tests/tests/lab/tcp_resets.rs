@@ -64,7 +64,8 @@ fn j7_expired_session_resets_both_endpoints() {
         // The rule gets `tcp_rst` only after the expiry, which would otherwise reset the connection.
         reload_policy(&lab, DEFAULT_POLICY, "[timeouts]\ntcp = 2");
         let mut streams = open_connection(&lab, address);
-        wait_until("the session's end", || lab.sessions(&[]).unwrap().is_empty());
+        // The list omits an expired session up to a second before the sweep ends it.
+        wait_until("the session's end", || lab.get("/v1/sessions/summary").unwrap()["in_use"] == 0);
         reload_policy(&lab, &with_tcp_rst, "");
         streams[sender].write_all(b"anybody there?").unwrap();
         let [mut client, mut server] = streams;
