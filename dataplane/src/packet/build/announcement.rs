@@ -47,6 +47,15 @@ pub fn gratuitous_arp(out: &mut [u8], address: Addr, own_mac: Mac, form: Gratuit
     write_arp_frame(out, operation, [own_mac, Mac([0xff; 6])], v4, (target_mac, v4))
 }
 
+/// Returns true if `frame` is ARP with a target MAC address that [`gratuitous_arp`] and [`address_request`] never
+/// write. keepalived, for example, writes the broadcast address there.
+pub(crate) fn is_foreign_arp(frame: &[u8]) -> bool {
+    frame.first_chunk::<{ ethernet::HEADER_LEN + 28 }>().is_some_and(|frame| {
+        let own_target_mac: &[u8] = if frame[21] == ARP_REQUEST { &[0; 6] } else { &frame[22..28] };
+        frame[12..14] == ETHERTYPE_ARP.to_be_bytes() && frame[32..38] != *own_target_mac
+    })
+}
+
 /// Writes an ARP request or neighbour solicitation for `address`. Without a `sender`, it is a probe, so hosts
 /// do not update their neighbour caches (RFC 5227 section 2.1.1, RFC 4861 section 7.2.3).
 pub fn address_request(out: &mut [u8], address: Addr, sender: Option<Addr>, own_mac: Mac) -> Option<usize> {

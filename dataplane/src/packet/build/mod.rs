@@ -11,6 +11,7 @@ mod icmp_error;
 mod reset;
 mod router_advertisement;
 
+pub(crate) use announcement::is_foreign_arp;
 pub use announcement::{
     GratuitousArpKind, address_request, arp_reply, gratuitous_arp, neighbour_advertisement, switch_update,
 };

@@ -399,7 +399,8 @@ impl VirtualAddressState {
         // A broadcast that this node has not just sent is another router's. That is reported, but moves no group.
         let active_groups: &ActiveGroups = &self.active_groups;
         let is_foreign_broadcast: bool = frame.data()[0] & 1 != 0
-            && !active_groups.has_announced_within(entry.group, REFLECTION_TIME_MS, now);
+            && (build::is_foreign_arp(frame.data())
+                || !active_groups.has_announced_within(entry.group, REFLECTION_TIME_MS, now));
         if link.routes.ports().all(|info| info.mac != mac) && (!may_be_own || is_foreign_broadcast) {
             if !may_be_own {
                 active_groups.record_address_claimed_by_peer(

@@ -143,6 +143,20 @@ fn old_router_with_the_same_address_is_reported_but_moves_nothing() {
     assert_eq!(node.active_groups.network_segment_observations(GROUP), Default::default());
 }
 
+/// A router may announce itself only twice, and a conflict needs both claims. Fails if the node takes the first for a
+/// reflection of its own announcements.
+#[test]
+fn old_router_is_reported_during_announcements() {
+    // The first form is keepalived's.
+    for (operation, target_mac) in [(1, BROADCAST_MAC), (1, VIRTUAL_MAC), (2, BROADCAST_MAC)] {
+        let mut node = node(true);
+        node.collect_announcements(3_500);
+        node.receive(OUT, &arp(BROADCAST_MAC, operation, (VIRTUAL_MAC, GATEWAY), (target_mac, GATEWAY)));
+        assert_eq!(node.take_conflicts(), [(OUT, GATEWAY.to_owned(), VIRTUAL_MAC)]);
+        assert_eq!(node.active_groups.network_segment_observations(GROUP), Default::default());
+    }
+}
+
 /// The socket would keep the frames, and send them when the interface returns on what is then a standby.
 #[test]
 fn nothing_is_queued_for_an_interface_that_is_down() {
