@@ -222,6 +222,11 @@ impl ActiveGroups {
         self.activation_number_by_group[usize::from(group.0)].store(0, Ordering::Release);
     }
 
+    /// Returns true if the group is deactivated, as opposed to retired, or active with an expired lease.
+    pub(crate) fn is_deactivated(&self, group: GroupId) -> bool {
+        self.activation_number_by_group[usize::from(group.0)].load(Ordering::Acquire) == 0
+    }
+
     /// Records the ID of the live peer that is active for the group.
     pub fn set_active_peer(&self, group: GroupId, peer: Option<u16>) {
         self.active_peer_by_group[usize::from(group.0)].store(peer.unwrap_or(0), Ordering::Release);

@@ -492,6 +492,24 @@ fn announcements_repeat_on_new_mac_or_bond_member() {
     }
 }
 
+/// A standalone node and the cluster that it joins both number their activations from 1. Fails if the node's first
+/// takeover in the cluster is silent, or if a node that has stalled announces what may now be its peer's addresses.
+#[test]
+fn first_takeover_after_joining_is_announced() {
+    let mut node = VirtualAddressLab::new();
+    node.active_groups.activate(GROUP, 1);
+    let announcements = node.collect_announcements(5_000);
+    node.active_groups.renew_lease(Now(0));
+    node.collect_announcements(100);
+    node.active_groups.renew_lease(Now(u64::MAX));
+    assert_eq!(node.collect_announcements(5_000), []);
+
+    node.active_groups.deactivate(GROUP);
+    node.collect_announcements(100);
+    node.active_groups.activate(GROUP, 1);
+    assert_eq!(node.collect_announcements(5_000), announcements);
+}
+
 /// Fails if a large group is announced only in part, or if the announcements leave no capacity for replies to
 /// hosts' requests.
 #[test]

@@ -46,6 +46,9 @@ pub(super) struct AnnouncementProgress {
     group: GroupId,
     /// Identifies the active period. 0 means that none has begun.
     activation_number: u32,
+    /// True if the node has been a standby since then. The next period may have the same number, because a node
+    /// that joins a cluster starts a new election.
+    has_ended: bool,
     started_at: Now,
     /// Index of the next round in [`ROUNDS`]. `next_address_index` is the index of the address at
     /// which that round resumes.
@@ -71,6 +74,7 @@ impl AnnouncementProgress {
         AnnouncementProgress {
             group,
             activation_number,
+            has_ended: false,
             started_at: now,
             next_round: 0,
             next_address_index: 0,
@@ -172,6 +176,7 @@ impl VirtualAddressState {
         }
         let active_groups = &self.active_groups;
         let Some(activation) = active_groups.activation_number(progress.group, now) else {
+            progress.has_ended |= active_groups.is_deactivated(progress.group);
             if progress.activation_number != 0 && active_groups.is_retired(progress.group, now) {
                 let mut routers =
                     configured.router_adverts.iter().filter(|router| router.group == progress.group);
@@ -181,7 +186,7 @@ impl VirtualAddressState {
             }
             return;
         };
-        if activation != progress.activation_number {
+        if activation != progress.activation_number || progress.has_ended {
             *progress = AnnouncementProgress {
                 last_sent_probe_number,
                 ..AnnouncementProgress::new(progress.group, activation, now)
