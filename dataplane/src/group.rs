@@ -161,7 +161,7 @@ pub struct ActiveGroups {
     /// True if no other node can be active for the same groups as this node.
     is_exclusively_active: AtomicBool,
     /// Activation number, indexed by group; 0 or `RETIRED_ACTIVATION_NUMBER` if this node is not active. A new number makes the
-    /// engines announce the group's addresses again.
+    /// engines announce the group's addresses again, and so does any number after 0.
     activation_number_by_group: [AtomicU32; 256],
     /// ID of the live peer that is active, indexed by group; 0 if there is none.
     active_peer_by_group: [AtomicU16; 256],
@@ -189,7 +189,7 @@ impl Default for ActiveGroups {
 }
 
 impl ActiveGroups {
-    /// Marks this node as active for the group. `activation` distinguishes this activation from others, and
+    /// Marks this node as active for the group. `activation` is unique within one election, and
     /// is clamped to `1..=u32::MAX - 1`.
     pub fn activate(&self, group: GroupId, activation: u32) {
         self.activation_number_by_group[usize::from(group.0)]

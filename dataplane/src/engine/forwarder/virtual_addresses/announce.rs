@@ -46,8 +46,8 @@ pub(super) struct AnnouncementProgress {
     group: GroupId,
     /// Identifies the active period. 0 means that none has begun.
     activation_number: u32,
-    /// True if the node has been a standby since then. The next period may have the same number, because a node
-    /// that joins a cluster starts a new election.
+    /// True if the group has been deactivated since then. The next period may have the same number, because a
+    /// node that joins a cluster starts a new election.
     has_ended: bool,
     started_at: Now,
     /// Index of the next round in [`ROUNDS`]. `next_address_index` is the index of the address at
