@@ -38,7 +38,7 @@ def use_generated_client(directory):
 
     client = Client("http://localhost").set_httpx_client(http)
     assert isinstance(status.sync(client=client), models.Status)
-    text = policy_text.sync(client=client).text + '\n[[zone]]\nname = "generated"\n'
+    text = policy_text.sync(client=client).text + '\n[[zone]]\nname = "generated"\nservices = []\n'
     applied = apply_policy.sync(client=client, body=models.ApplyRequest(file="policy.toml", text=text))
     assert isinstance(applied, models.PolicyChangeResponse), applied
     assert '"generated"' in policy_text.sync(client=client).text

@@ -15,7 +15,7 @@ recipe() { # HEADING
 # Writes a policy with NAT that permits whatever the tables on stdin do not deny.
 write_policy() {
   cat >"$dir/plain/policy.toml" <<END
-zone = [{ name = "inside" }, { name = "outside" }]
+zone = [{ name = "inside", services = ["any"] }, { name = "outside", services = ["any"] }]
 group = [{ id = 1, addresses = { inside = "10.1.0.1", outside = "203.0.113.1" } }]
 source_nat = [{ name = "internet", to = "outside", address = "group" }]
 $(cat)

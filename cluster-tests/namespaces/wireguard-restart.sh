@@ -11,7 +11,7 @@ mkdir "$dir/wireguard"
 public_key=$(wg genkey | tee "$dir/gateway.key" | wg pubkey)
 touch "$dir/wireguard/ports.toml"
 cat >"$dir/wireguard/policy.toml" <<END
-zone = [{ name = "inside" }, { name = "outside" }, { name = "tunnel" }]
+zone = [{ name = "inside", services = ["any"] }, { name = "outside", services = ["any"] }, { name = "tunnel" }]
 group = [{ id = 1, addresses = { inside = "10.1.0.1", outside = "203.0.113.1" } }]
 rule = [{ name = "ping", from = "any", to = "any", source = "any", destination = "any", application = "ping", action = "permit" }]
 [wireguard]

@@ -76,7 +76,9 @@ impl SeededRng {
 /// address sets. The last rule permits UDP to [`LAST_RULE_PORT`] between any addresses.
 pub fn generate_policy(shape: PolicyShape, rule_count: u32, prefix_count: u32, seed: u64) -> String {
     let mut rng = SeededRng::new(seed);
-    let mut text = String::from("[[zone]]\nname = \"outside\"\n\n[[zone]]\nname = \"inside\"\n");
+    let mut text = String::from(
+        "[[zone]]\nname = \"outside\"\nservices = ['any']\n\n[[zone]]\nname = \"inside\"\nservices = ['any']\n",
+    );
     let set_count = (rule_count / 10).clamp(1, 1_000);
     for set in 0..set_count {
         let list: Vec<_> =

@@ -5,8 +5,10 @@ left="ip netns exec left" right="ip netns exec right"
 cat >/run/policy.toml <<'POLICY'
 [[zone]]
 name = "left"
+services = ["any"]
 [[zone]]
 name = "right"
+services = ["any"]
 [[group]]
 id = 1
 addresses = { left = "10.0.1.254", right = "10.0.2.254" }

@@ -24,7 +24,7 @@ join() {
 
 # "FROM TO"...: writes a policy that permits all traffic from each FROM zone to its TO zone, and nothing else.
 permit() {
-  printf '[[zone]]\nname = "%s"\n' $hosts >/run/policy.toml
+  printf '[[zone]]\nname = "%s"\nservices = ["any"]\n' $hosts >/run/policy.toml
   for zone_pair in "$@"; do
     read -r from to <<<"$zone_pair"
     printf '[[rule]]\nname = "%s"\nfrom = "%s"\nto = "%s"\nsource = "any"\ndestination = "any"\napplication = "any"\naction = "permit"\n' \

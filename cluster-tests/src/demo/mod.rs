@@ -21,11 +21,17 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port of the TCP stream that runs through the whole demo.
 const STREAM_PORT: u16 = 8079;
 
+/// Returns the lab's default policy with the demo's groups and watermarks. Hosts may only ping the nodes.
+fn demo_policy() -> String {
+    let base: String = DEFAULT_POLICY.replace(r#"services = ["any"]"#, r#"services = ["ping"]"#);
+    format!("{base}{}{}", active_active::GROUPS_TOML, ageing::watermarks_toml())
+}
+
 /// Runs the demo. The lab is removed afterwards, also after a failed check or Ctrl-C.
 pub fn run(stop: &StopFlag) -> Result<(), LabError> {
     let output: DemoOutput = DemoOutput::start();
     let spec: LabSpec = LabSpec {
-        policy: Some(format!("{DEFAULT_POLICY}{}{}", active_active::GROUPS_TOML, ageing::watermarks_toml())),
+        policy: Some(demo_policy()),
         nodes: 2,
         witness: true,
         capacity: ageing::SESSION_CAPACITY,

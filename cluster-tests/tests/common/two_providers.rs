@@ -278,6 +278,7 @@ fn policy_with_group(layout: ZoneLayout, more_addresses: &str) -> String {
             r#"
 [[zone]]
 name = "{zone}"
+services = ["any"]
 
 [[static_nat]]
 name = "prefix-{zone}"
@@ -317,6 +318,7 @@ heartbeat_interval_ms = 100
 
 [[zone]]
 name = "inside"
+services = ["any"]
 
 [[rule]]
 name = "out"

@@ -22,8 +22,10 @@ const IPERF_PORT: u16 = 5_201;
 /// Returns the first or second policy. `number` makes the text unique.
 fn policy(lab: &TestLab, is_first: bool, number: usize) -> String {
     let (client, server) = (&lab.plan().client.ipv4, &lab.plan().server.ipv4);
-    let mut text =
-        format!("# number {number}\n[[zone]]\nname = \"outside\"\n\n[[zone]]\nname = \"inside\"\n");
+    let mut text = format!(
+        "# number {number}\n[[zone]]\nname = \"outside\"\nservices = ['any']\n\n\
+         [[zone]]\nname = \"inside\"\nservices = ['any']\n"
+    );
     // Keep the interval of the lab's default policy. A node drops packets after a stall of five intervals.
     text += "\n[replication]\nheartbeat_interval_ms = 100\n";
     policies::append_application(&mut text, "iperf", "tcp", IPERF_PORT);

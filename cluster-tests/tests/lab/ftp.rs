@@ -18,8 +18,10 @@ const POLICY: &str = r#"
 heartbeat_interval_ms = 100
 [[zone]]
 name = "outside"
+services = ["any"]
 [[zone]]
 name = "inside"
+services = ["any"]
 [[rule]]
 name = "files"
 from = "outside"

@@ -77,7 +77,7 @@ fn with_missing_zones(mut text: String) -> String {
         .filter_map(|(_, rest)| rest.split('`').next())
         .collect();
     for zone in zones {
-        text.push_str(&format!("[[zone]]\nname = \"{zone}\"\n"));
+        text.push_str(&format!("[[zone]]\nname = \"{zone}\"\nservices = []\n"));
     }
     text
 }

@@ -26,6 +26,7 @@ log = true
 const BRANCH_ZONE_TOML: &str = r#"
 [[zone]]
 name = "branch"
+services = []
 [[rule]]
 name = "from-branch"
 from = "branch"

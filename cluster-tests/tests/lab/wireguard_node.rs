@@ -94,7 +94,9 @@ mod both_hooks {
         let service = "[[virtual_service]]\nname = 'login'\naddress = ['10.81.2.254', 'fd81:2::254']\napplication = 'tcp/2222'\nport = 22\n";
         let with_services = |policy: String, (zone, list)| {
             let name = format!("[[zone]]\nname = \"{zone}\"");
-            policy.replace(&name, &format!("{name}\nservices = {list}"))
+            policy
+                .replace(&format!("{name}\nservices = [\"any\"]"), &name)
+                .replace(&name, &format!("{name}\nservices = {list}"))
         };
         let lists = [("tunnel", "['ssh', 'telnet']"), ("outside", "['ping']")];
         fixture

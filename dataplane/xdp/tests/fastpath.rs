@@ -280,7 +280,7 @@ fn build_engine(extra_policy: &str) -> Engine {
 
 fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine {
     let mut names = NameRegistry::default();
-    let zones = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
+    let zones = "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
     let rule = |from, to| {
         format!(
             "[[rule]]\nname = \"{from}\"\nfrom = \"{from}\"\nto = \"{to}\"\nsource = \"any\"\ndestination = \"any\"\napplication = \"any\"\naction = \"permit\"\n"

@@ -300,7 +300,7 @@ mod tests {
     use super::*;
 
     const BACKUP: &str = r#"{"tidegate_backup": 1, "revision": 3, "lists": {"a": ["192.0.2.1"]},
-        "policy": "zone = [{ name = 'secret' }]\naddress_list = [{ name = 'a' }]",
+        "policy": "zone = [{ name = 'secret', services = ['any'] }]\naddress_list = [{ name = 'a' }]",
         "blocks": [{"prefix": "10.0.0.0/8", "why": "scan"}]}"#;
 
     /// Fails if a bad file is noticed only after a change, or if the error reveals its contents.

@@ -153,7 +153,9 @@ impl ProcNetSocket {
         };
         let mut processes = std::fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
         let process = processes.find(|process| owns_socket(process))?;
-        Some(format!("`{}`", std::fs::read_to_string(process.join("comm")).ok()?.trim()))
+        // Any user can give a process any name, including one with line breaks.
+        let name = std::fs::read_to_string(process.join("comm")).ok()?;
+        Some(format!("`{}`", tidegate_api::markup::escape_line(name.trim())))
     }
 }
 
@@ -216,7 +218,8 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let policy = |port: u16| {
             format!(
-                "[[zone]]\nname = \"a\"\n[[destination_nat]]\nname = \"ssh\"\ndestination = \"interface\"\nprotocol = \"tcp\"\n\
+                "[[zone]]\nname = \"a\"\nservices = ['any']\n\
+                 [[destination_nat]]\nname = \"ssh\"\ndestination = \"interface\"\nprotocol = \"tcp\"\n\
                  destination_port = {port}\naddress = \"10.0.0.2\"\n"
             )
         };

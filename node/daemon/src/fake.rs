@@ -72,8 +72,10 @@ group = "staff"
 pub(crate) const PERMIT_POLICY: &str = r#"
 [[zone]]
 name = "outside"
+services = ["any"]
 [[zone]]
 name = "inside"
+services = ["any"]
 [[rule]]
 name = "in"
 from = "outside"

@@ -30,7 +30,7 @@ fn bundle_needs_no_working_daemon() {
 fn files_reveal_no_secret() {
     let dir = tempfile::tempdir().unwrap();
     let config = "policy = 'policy.toml'\nport = [{ name = 'a', zone = 'a', interface = 'eth1' }]";
-    let policy = "zone = [{ name = 'guests' }] # hunter2";
+    let policy = "zone = [{ name = 'guests', services = ['any'] }] # hunter2";
     let misspelt = |text| format!("pasword = 'hunter2'\n{text}");
     for (config, policy, expected) in [
         (config, policy, "guests"),

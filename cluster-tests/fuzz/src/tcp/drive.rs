@@ -371,7 +371,8 @@ fn policy_text(settings: &TcpSettings) -> String {
     format!(
         "[tcp]\ninitial_timeout = {}\nsyn_check = {}\nstrict_syn_check = {}\nsequence_check = {}\n\
          rst_sequence_check = {}\nrst_invalidate = {}\nfin_invalidate = {}\nhalf_close_time_wait = {}\n\
-         time_wait = {time_wait}\n[[zone]]\nname = \"client\"\n[[zone]]\nname = \"server\"\n{}{reverse_rule}",
+         time_wait = {time_wait}\n[[zone]]\nname = \"client\"\nservices = ['any']\n\
+         [[zone]]\nname = \"server\"\nservices = ['any']\n{}{reverse_rule}",
         INITIAL_TIMEOUT_MS / 1000,
         settings.syn_check,
         settings.strict_syn_check,

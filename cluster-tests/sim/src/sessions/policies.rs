@@ -40,7 +40,8 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
     let has_second_zone: bool = plan.uplink_layout() == Some(UplinkLayout::ZonePerUplink);
     let server_zone: &str = if has_second_zone { "any" } else { "inside" };
     let mut out = format!(
-        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\n{}\n[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n",
+        "[tcp]\ninitial_timeout = {}\ntime_wait = 2\n[aging]\n{}\n\
+         [[zone]]\nname = \"outside\"\nservices = ['any']\n[[zone]]\nname = \"inside\"\nservices = ['any']\n",
         TCP_INITIAL_TIMEOUT_US / 1_000_000,
         plan.aging_keys
     );
@@ -82,7 +83,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
         false => String::new(),
     };
     if has_second_zone {
-        out.push_str("[[zone]]\nname = \"second\"\n");
+        out.push_str("[[zone]]\nname = \"second\"\nservices = ['any']\n");
         for (zone, address) in ["inside", "second"].into_iter().zip(SOURCE_NAT_ADDRESSES.map(Ipv4Addr::from))
         {
             out.push_str(&format!(

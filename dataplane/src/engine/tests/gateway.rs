@@ -12,7 +12,7 @@ const GATEWAY_ADDRESS: &str = "10.1.0.254";
 
 fn gateway_lab() -> (EngineLab, Arc<ActiveGroups>) {
     let (mut lab, active_groups) = (EngineLab::new(POLICY, 100), Arc::new(ActiveGroups::default()));
-    let mut file = tidegate_policy::check(POLICY, "test.toml").parsed_policy.unwrap();
+    let mut file = tidegate_policy::check_committed_policy(POLICY, "test.toml").parsed_policy.unwrap();
     file.gateway = Some(Arc::new(GatewaySettings {
         redundancy_group: GROUP,
         port: 443,

@@ -176,7 +176,7 @@ impl EngineLab {
 
     pub(super) fn set_policy(&mut self, text: &str) {
         self.policy_revision += 1;
-        let report = tidegate_policy::check(text, "test.toml");
+        let report = tidegate_policy::check_committed_policy(text, "test.toml");
         let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
         let compiled = tidegate_rules::compile(&file, self.policy_revision, &mut self.names).unwrap();
         self.engine.set_policy(Arc::new(compiled));

@@ -12,7 +12,8 @@ use tidegate_sync_net::cluster::{CreateOptions, LocalClusterMember};
 use tokio::task::JoinSet;
 
 /// A policy without rules, which denies all transit traffic.
-const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
+const DENY_ALL_POLICY: &str =
+    "[[zone]]\nname = \"outside\"\nservices = ['any']\n[[zone]]\nname = \"inside\"\nservices = ['any']\n";
 
 /// A generous timeout that only guards against hangs.
 const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(30);

@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     const POLICY: &str = r#"
-zone = [{ name = "outside" }, { name = "inside" }]
+zone = [{ name = "outside", services = ["any"] }, { name = "inside", services = ["any"] }]
 group = [{ id = 1, addresses = { outside = ["192.0.2.1", "192.0.2.21"] } }]
 nat_pool = [{ name = "staff", addresses = ["198.51.100.10", "198.51.100.11"] }]
 source_nat = [
@@ -273,7 +273,7 @@ destination_nat = [
     #[test]
     fn nat64_addresses_are_refused_with_advice() {
         let file = parse(
-            "zone = [{ name = 'lan' }]\ngroup = [{ id = 1, addresses = { wan = '192.0.2.1' } }]\n\
+            "zone = [{ name = 'lan', services = ['any'] }]\ngroup = [{ id = 1, addresses = { wan = '192.0.2.1' } }]\n\
              nat64 = [{ name = 'v6', from = 'lan' }]",
         );
         let check = |prefix: &str| check_prefix(&file, prefix.parse().unwrap(), false, true);

@@ -414,7 +414,10 @@ mod tests {
                 { name = "x", sessions_per_source = 2, sessions_per_destination = 3, syn_flood = 4 },
                 { name = "y", new_per_source = "30/m", ipv6_prefix = 64, log_only = true },
             ]
-            zone = [{ name = "a" }, { name = "b", limit = "y", reverse_path = true }]
+            zone = [
+                { name = "a", services = ["any"] },
+                { name = "b", services = ["ssh"], limit = "y", reverse_path = true },
+            ]
         "#;
         let lines = setting_lines(text, true);
         for expected in [
@@ -429,7 +432,8 @@ mod tests {
             "zone a.limit = none [default]",
             "zone b.limit = y [file]",
             "zone b.reverse_path = true [file]",
-            "zone b.services = unset (all services permitted) [default]",
+            "zone a.services = any [file]",
+            "zone b.services = ssh [file]",
         ] {
             assert!(lines.iter().any(|line| line == expected), "{expected}: {lines:#?}");
         }

@@ -95,7 +95,7 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
     let apply = ApplyRequest {
         comment: None,
         file: "p.toml".into(),
-        text: "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n".into(),
+        text: "[[zone]]\nname = \"outside\"\nservices = ['any']\n[[zone]]\nname = \"inside\"\nservices = ['any']\n".into(),
         expected_active_revision: None,
         dry_run: false,
         confirm_within_ms: None,

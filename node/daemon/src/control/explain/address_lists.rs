@@ -68,7 +68,7 @@ mod tests {
     #[test]
     fn retired_address_is_explained() {
         let text = r#"
-zone = [{ name = "a" }]
+zone = [{ name = "a", services = ["any"] }]
 address_list = [{ name = "cdn" }]
 rule = [{ name = "out", from = "a", to = "a", source = "any", destination = "cdn", application = "any", action = "permit" }]
 "#;

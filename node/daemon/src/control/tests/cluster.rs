@@ -7,7 +7,8 @@ use tidegate_api::exit::Exit;
 use tidegate_api::*;
 use tidegate_sync::cluster::Role;
 
-const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
+const DENY_ALL_POLICY: &str =
+    "[[zone]]\nname = \"outside\"\nservices = ['any']\n[[zone]]\nname = \"inside\"\nservices = ['any']\n";
 
 async fn single_node_cluster(name: &str) -> ControlFixture {
     let fixture = ControlFixture::new(name, 2, 1_000, 0, &[]).await;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::*;
 
-const DENY_ALL_POLICY: &str = "[[zone]]\nname = \"outside\"\n[[zone]]\nname = \"inside\"\n";
+const DENY_ALL_POLICY: &str =
+    "[[zone]]\nname = \"outside\"\nservices = ['any']\n[[zone]]\nname = \"inside\"\nservices = ['any']\n";
 /// A generous timeout that only guards against hangs.
 const TEST_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 

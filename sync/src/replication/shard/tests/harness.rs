@@ -201,7 +201,7 @@ impl TestNode {
         let (mut names, hash_key) = (NameRegistry::default(), [u64::from(incarnation.node), 7]);
         // Make the name IDs differ between nodes.
         (0..incarnation.node).for_each(|n| assert!(names.intern_zone(&format!("unused-{n}")).is_ok()));
-        let file = tidegate_policy::check(POLICY, "test.toml").parsed_policy.unwrap();
+        let file = tidegate_policy::check_committed_policy(POLICY, "test.toml").parsed_policy.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 1, &mut names).unwrap());
         let routes = Arc::new(routes(&names, node_config.has_gateways));
         let workers = (0..node_config.workers).map(|shard_index| {
@@ -664,7 +664,7 @@ impl TestCluster {
 pub(super) fn apply_replication_settings(cluster: &mut TestCluster, settings: &str) {
     for node in &mut cluster.nodes {
         let text = format!("{POLICY}[replication]\n{settings}\n");
-        let file = tidegate_policy::check(&text, "test.toml").parsed_policy.unwrap();
+        let file = tidegate_policy::check_committed_policy(&text, "test.toml").parsed_policy.unwrap();
         let compiled = Arc::new(tidegate_rules::compile(&file, 2, &mut node.names).unwrap());
         for worker in &mut node.workers {
             worker.engine.set_policy(compiled.clone());

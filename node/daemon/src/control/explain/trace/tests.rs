@@ -15,6 +15,7 @@ name = "lan"
 services = ["ssh"]
 [[zone]]
 name = "wan"
+services = ["any"]
 [[rule]]
 name = "web"
 from = "lan"
@@ -84,7 +85,7 @@ fn explain_with_hit(hit: Option<LimitHit>) -> Explanation {
 }
 
 fn policy_with_lan_key(line: &str) -> String {
-    TEST_POLICY.replace("services = [\"ssh\"]", line)
+    TEST_POLICY.replace("services = [\"ssh\"]", &format!("services = [\"any\"]\n{line}"))
 }
 
 fn route(port: u8, gateway: Option<&str>) -> Route {
@@ -260,7 +261,7 @@ fn reverse_path_is_checked_before_route_and_rules() {
 /// Fails if the trace hides the IPv4 server, the entry, the reason for a refusal, or that a rule is widened.
 #[test]
 fn nat64_flow_shows_both_families() {
-    let policy = "zone = [{ name = 'lan' }, { name = 'wan' }]\n\
+    let policy = "zone = [{ name = 'lan', services = ['any'] }, { name = 'wan', services = ['any'] }]\n\
         nat_pool = [{ name = 'public', addresses = '203.0.113.8' }]\n\
         nat64 = [{ name = 'v6', from = 'lan', to = 'wan', prefix = 'fd64::/96', address = 'public' }]\n\
         rule = [\n\

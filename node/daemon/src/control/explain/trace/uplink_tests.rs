@@ -9,10 +9,13 @@ use tidegate_dataplane::route::{
 const POLICY: &str = r#"
 [[zone]]
 name = "lan"
+services = ["any"]
 [[zone]]
 name = "wan1"
+services = ["any"]
 [[zone]]
 name = "wan2"
+services = ["any"]
 [[rule]]
 name = "out1"
 from = "lan"
