@@ -2,7 +2,7 @@
 //! peer.
 
 use super::make_key::generate_key;
-use super::output::{print, print_json};
+use super::output::{eprint_verbatim, print_json, print_verbatim};
 use super::peer_change::{
     append_tables, apply_edited_policy, fetch_active_policy, parse_policy, quote, require_wireguard,
 };
@@ -110,15 +110,15 @@ pub(super) async fn run(
                 peer.policy_toml_table
             ),
         }
-        print(&peer.wireguard_config_text)?;
+        print_verbatim(&peer.wireguard_config_text)?;
     }
     // The apps cannot import a QR code without a private key.
     if keys.private.is_some() && (args.qr || (output != OutputFormat::Json && io::stderr().is_terminal())) {
-        eprint!(
+        eprint_verbatim(&format!(
             "\n{}",
             render_qr_code(&peer.wireguard_config_text)
                 .unwrap_or_else(|| "The configuration is too long for a QR code.\n".to_owned())
-        );
+        ));
     }
     Ok(exit)
 }

@@ -6,6 +6,7 @@ use super::output::{
 };
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandResult, Exit};
+use tidegate_api::markup::escape_line;
 use tidegate_api::request;
 use tidegate_api::{EventInfo, EventLine, EventList, EventQuery};
 
@@ -95,7 +96,7 @@ fn format_event(event: &EventInfo) -> String {
     if let Some(cause) = event.cause_text() {
         text.push_str(&format!(": {cause}"));
     }
-    text
+    escape_line(&text).into_owned()
 }
 
 fn format_elapsed(ms: u64) -> String {

@@ -7,7 +7,7 @@ mod nft_listing;
 mod nft_script;
 mod source;
 
-use super::output::{print, print_json};
+use super::output::{print_json, print_verbatim};
 use super::{ImportVendor, OutputFormat};
 use active_ruleset::read_active_ruleset;
 use source::{ImportSource, import_failure, read_source_file};
@@ -58,7 +58,7 @@ pub(super) fn run(
         print_json(&imported)?;
         return validate_imported_policy(&imported);
     }
-    print(&imported.policy)?;
+    print_verbatim(&imported.policy)?;
     if verbose {
         eprint!(
             "{}{}",

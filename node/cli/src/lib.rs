@@ -24,6 +24,12 @@
 // Clippy forbids reading the clock, because the crates without I/O take the time as an argument. This crate
 // is part of the I/O layer, which may read it.
 #![allow(clippy::disallowed_methods)]
+// `print!` and `println!` would bypass the escaping in `output`.
+#![deny(clippy::print_stdout)]
+
+// This module comes first, because its macros apply only to the modules that are declared after it.
+#[macro_use]
+mod output;
 
 mod add_peer;
 mod apply;
@@ -53,7 +59,6 @@ mod missed_change;
 mod namespace;
 mod node_check;
 mod occupancy;
-mod output;
 mod peer_address;
 mod peer_change;
 mod peer_endpoint;
@@ -100,11 +105,11 @@ pub use args::tunnel::{TunnelCommand, TunnelConnectArgs};
 pub use args::{Cli, Command, FlowEndpoint, OutputFormat, PortCommand, SessionCommand, SyncCommand};
 
 use clap::{CommandFactory, FromArgMatches};
-use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
+use tidegate_api::markup::escape_line;
 use tidegate_api::{EventQuery, ExplainQuery, SessionQuery, Version};
 
 /// Entry points for the commands that the daemon crate implements, since this crate does not depend on it.
@@ -124,13 +129,18 @@ pub fn main(daemon: &DaemonEntryPoints) -> ExitCode {
         Ok(cli) => cli,
         Err(mut e) => {
             help::suggest_nested_commands(&Cli::command(), &mut e);
-            // Help and version output are not errors and go to stdout. A failure to print does not change the
-            // exit code.
-            let _ = e.print();
             let arguments: Vec<String> =
                 std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
+            if e.use_stderr() && arguments.iter().any(|argument| escape_line(argument) != **argument) {
+                // clap quotes arguments without escaping them.
+                eprint!("{}", e.render());
+            } else {
+                // Help and version output are not errors and go to stdout. A failure to print does not change
+                // the exit code.
+                let _ = e.print();
+            }
             if let Some(help) = vendor_hints::hint_for_error(&e, &arguments) {
-                let _ = writeln!(std::io::stderr(), "\n  help: {help}");
+                eprintln!("\n  help: {help}");
             }
             return if e.use_stderr() { Exit::Usage.into() } else { Exit::Ok.into() };
         }
@@ -139,8 +149,7 @@ pub fn main(daemon: &DaemonEntryPoints) -> ExitCode {
         Ok(exit) => exit.into(),
         Err(failure) => {
             if !failure.message.is_empty() {
-                // Ignore write errors, so that the exit code is correct even if stderr is closed.
-                let _ = writeln!(std::io::stderr(), "tidegate: {}", failure.message.trim_end());
+                eprintln!("tidegate: {}", failure.message.trim_end());
             }
             failure.exit_code.into()
         }
@@ -160,7 +169,7 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "tidegate", &mut script);
-            output::print(&String::from_utf8_lossy(&script))?;
+            output::print_verbatim(&String::from_utf8_lossy(&script))?;
             Ok(Exit::Ok)
         }
         Command::ManPages { directory } => man::write_pages(Cli::command(), &directory).map(|()| Exit::Ok),

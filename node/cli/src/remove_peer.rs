@@ -1,6 +1,6 @@
 //! `gateway remove-peer`: removes a WireGuard peer from the policy.
 
-use super::output::{print, print_json};
+use super::output::{print, print_json, print_verbatim};
 use super::peer_change::{apply_edited_policy, fetch_active_policy, parse_policy};
 use super::{OutputFormat, RemovePeerArgs};
 use serde::Serialize;
@@ -54,7 +54,7 @@ pub(super) async fn run(
         Some(revision) => print(&format!("Removed peer {} in revision {revision}.\n", peer.name))?,
         None => {
             eprintln!("Nothing has been changed yet. Add `--apply`, or delete this from the policy:\n");
-            print(&peer.table)?;
+            print_verbatim(&peer.table)?;
         }
     }
     Ok(exit)

@@ -1,7 +1,9 @@
 //! Implements `session list`, which prints sessions as they arrive from the daemon.
 
 use super::OutputFormat;
-use super::output::{format_bytes, format_duration, format_endpoint, layout, or_dash, stdout_failure};
+use super::output::{
+    escape_cells, format_bytes, format_duration, format_endpoint, layout, or_dash, stdout_failure,
+};
 use super::session::{format_replicas, warn_if_host_bits_set, warn_unanswered_workers_and_nodes};
 use std::io::{self, BufWriter, Write};
 use tidegate_api::client::ControlClient;
@@ -112,7 +114,8 @@ impl SessionPrinter {
         rows.try_for_each(|row| self.add_row(row))
     }
 
-    fn add_row(&mut self, row: Vec<String>) -> io::Result<()> {
+    fn add_row(&mut self, mut row: Vec<String>) -> io::Result<()> {
+        escape_cells(&mut row);
         if self.column_widths.is_some() {
             return self.write_row(&row);
         }

@@ -1,7 +1,7 @@
 //! Prints a streamed API response line by line.
 
 use super::OutputFormat;
-use super::output::{print, warn_unanswered_workers};
+use super::output::{print, print_verbatim, warn_unanswered_workers};
 use serde::de::DeserializeOwned;
 use tidegate_api::UnansweredNode;
 use tidegate_api::client::ControlClient;
@@ -44,11 +44,10 @@ pub(super) async fn print_stream<Q: ApiRequest<Response = JsonLines<T>>, T: Dese
             ))
         })?;
         exit = exit_for_line(&parsed).unwrap_or(exit);
-        let text = match output {
-            OutputFormat::Json => String::from_utf8_lossy(&line).into_owned(),
-            _ => format_line(&parsed),
-        };
-        print(&(text + "\n"))?;
+        match output {
+            OutputFormat::Json => print_verbatim(&format!("{}\n", String::from_utf8_lossy(&line)))?,
+            _ => print(&(format_line(&parsed) + "\n"))?,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 pub mod render;
 
-use super::output::{print, print_as_json_or_text, print_json, print_table};
+use super::output::{print, print_as_json_or_text, print_json, print_table, print_verbatim};
 use super::prompt::{confirm, require_yes_or_terminal};
 use super::{OutputFormat, output};
 use crate::args::drill::{DrillCommand, ReportFormat};
@@ -10,6 +10,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
+use tidegate_api::markup::escape_line;
 use tidegate_api::request;
 use tidegate_api::{
     DrillList, DrillPlan, DrillReport, DrillReportQuery, DrillReports, DrillRequest, DrillVerdict,
@@ -68,7 +69,7 @@ async fn run_drill(
 fn replace_status_line(text: &str) {
     if std::io::stderr().is_terminal() {
         // A longer line could wrap, and only its last part would be erased.
-        eprint!("\r\x1b[K{text:.79}");
+        output::eprint_verbatim(&format!("\r\x1b[K{:.79}", escape_line(text)));
     }
 }
 
@@ -178,7 +179,7 @@ async fn run_report(
     }
     let exit = if response.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded };
     if format.junit {
-        return print(&render::junit_report(&response.reports)).map(|()| exit);
+        return print_verbatim(&render::junit_report(&response.reports)).map(|()| exit);
     }
     if !is_single_report && format == ReportFormat::default() {
         return print_report_list(&response, output).map(|()| exit);
@@ -189,8 +190,8 @@ async fn run_report(
         ));
     };
     match (format, output) {
-        (ReportFormat { html: true, .. }, _) => print(&render::html_report(report))?,
-        (ReportFormat { markdown: true, .. }, _) => print(&render::markdown_report(report))?,
+        (ReportFormat { html: true, .. }, _) => print_verbatim(&render::html_report(report))?,
+        (ReportFormat { markdown: true, .. }, _) => print_verbatim(&render::markdown_report(report))?,
         (_, OutputFormat::Json) => print_json(report)?,
         _ => print(&render::terminal_report(report))?,
     }

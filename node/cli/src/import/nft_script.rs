@@ -179,10 +179,7 @@ fn load_failure(name: &str, errors: &str) -> CommandFailure {
     } else {
         "correct the file"
     };
-    let format_line = |line: &str| {
-        let line: String = line.replace(|c: char| c.is_control() && c != '\t', " ");
-        format!("\n{line:.ERROR_LINE_CHARS_MAX$}")
-    };
+    let format_line = |line: &str| format!("\n{line:.ERROR_LINE_CHARS_MAX$}");
     let errors: String = errors.trim_end().lines().take(ERROR_LINES_MAX).map(format_line).collect();
     CommandFailure::usage_error(format!(
         "{name}: nft cannot load the file; nothing was imported{errors}\n  help: {advice}, or {EXPORT_HELP}"

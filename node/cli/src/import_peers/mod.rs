@@ -6,7 +6,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
-use super::output::{print, print_json};
+use super::output::{print, print_json, print_verbatim};
 use super::peer_change::{apply_edited_policy, fetch_active_policy, require_wireguard};
 use super::{ImportPeersArgs, OutputFormat};
 use serde::Serialize;
@@ -76,7 +76,7 @@ pub(super) async fn run(
         Some(revision) => print(&format!("Imported the peers in revision {revision} ({counts}).\n"))?,
         None if has_changes => {
             eprintln!("Nothing has been changed yet ({counts}). Add `--apply`, or add this to the policy:");
-            print(imported.tables.as_deref().unwrap_or_default())?;
+            print_verbatim(imported.tables.as_deref().unwrap_or_default())?;
         }
         None => eprintln!("There are no peers to import ({counts})."),
     }

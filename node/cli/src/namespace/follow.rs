@@ -8,7 +8,6 @@ use super::uplink;
 use crate::signals::ShutdownSignals;
 use rustix::process::Signal;
 use std::cell::{Cell, RefCell};
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 use tidegate_api::client::ControlClient;
@@ -131,7 +130,7 @@ impl Follower<'_> {
                 match self.send_report().await {
                     Ok(true) if link_problem.is_none() => return,
                     Err(error) if error != last_error => {
-                        drop(writeln!(std::io::stderr(), "waiting: {error}"));
+                        eprintln!("waiting: {error}");
                         last_error = error;
                     }
                     _ => sleep(REPORT_INTERVAL).await,
@@ -165,7 +164,7 @@ impl Follower<'_> {
                     Err(outcome) => return outcome,
                 },
             };
-            drop(writeln!(std::io::stderr(), "restarting {program}, because {reason}"));
+            eprintln!("restarting {program}, because {reason}");
             self.stop(child).await;
             is_restart = true;
         }
@@ -244,10 +243,7 @@ impl Follower<'_> {
                 if known_addresses.iter().any(|it| !addresses.contains(it))
                     && let Err(error) = uplink::forget_flows(self.namespace)
                 {
-                    drop(writeln!(
-                        std::io::stderr(),
-                        "flows may keep the old address: cannot flush conntrack: {error}"
-                    ));
+                    eprintln!("flows may keep the old address: cannot flush conntrack: {error}");
                 }
                 known_addresses = addresses;
             } else if has_failed_to_connect(was_line_silent, connected_at.elapsed(), online_at.elapsed()) {

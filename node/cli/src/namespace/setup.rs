@@ -4,7 +4,6 @@ use super::filter::{uplink_rules, vpn_rules};
 use super::netns::{Namespace, PARENT_GROUP, WAN_LINK, ip, output_of};
 use super::uplink::{self, subnets_of};
 use ipnet::{IpAdd, IpNet};
-use std::io::Write;
 use std::net::IpAddr;
 use tidegate_api::exit::CommandFailure;
 use tidegate_config::namespace::{INNER_LINK, NamespaceConfig, OUTER_LINK, Purpose, node_interface};
@@ -90,7 +89,7 @@ async fn populate(namespace: &Namespace, config: &NamespaceConfig) -> Result<(),
             if !uplink::attach(namespace, interface, mac).await? {
                 let warning =
                     format!("warning: interface {interface} does not exist, so the service will wait for it");
-                drop(writeln!(std::io::stderr(), "{warning}"));
+                eprintln!("{warning}");
             }
             Ok(())
         }

@@ -54,7 +54,7 @@ pub(crate) fn format_row_as_labelled_values(header: &[&str], row: &[String], max
         None => lines.push(text.to_owned()),
     };
     for (heading, cell) in header.iter().zip(row).filter(|(_, cell)| !["", "-"].contains(&cell.as_str())) {
-        let pair = format!("{heading}: {}", cell.replace('\n', " "));
+        let pair = format!("{heading}: {cell}");
         if INDENT.len() + char_count(&pair) <= max_width {
             append("  ", &pair);
         } else {
@@ -74,7 +74,7 @@ fn fit_column_widths(header: &[&str], rows: &[Vec<String>], max_width: usize) ->
     let (mut widths, mut minimums) = (Vec::new(), Vec::new());
     for (column, heading) in header.iter().enumerate() {
         let cells = || rows.iter().filter_map(|row| row.get(column)).map(String::as_str).chain([*heading]);
-        widths.push(cells().flat_map(str::lines).map(char_count).fold(1, usize::max));
+        widths.push(cells().map(char_count).fold(1, usize::max));
         minimums.push(
             cells().flat_map(str::split_whitespace).map(char_count).fold(MIN_WRAPPED_WIDTH, usize::max),
         );

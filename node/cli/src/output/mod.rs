@@ -1,12 +1,20 @@
 //! Output helpers for tables, JSON and human-readable values, including the handling of a closed stdout.
+//!
+//! Text for people is escaped here, because it can quote files, other programs and remote hosts. Only the
+//! functions named `*_verbatim` and the JSON functions write their text unchanged.
+
+#[macro_use]
+mod macros;
 
 pub(super) mod layout;
 
 use super::OutputFormat;
 use serde::Serialize;
+use std::borrow::Cow;
 use std::io::{self, Write};
 use tidegate_api::UnansweredNode;
 use tidegate_api::exit::{CommandFailure, Exit};
+use tidegate_api::markup::{escape_line, escape_message, escape_multiline};
 
 /// Converts an error from writing to stdout. A broken pipe (`| head`) is not an error: the command exits
 /// silently with code 0.
@@ -18,15 +26,40 @@ pub(super) fn stdout_failure(e: io::Error) -> CommandFailure {
     }
 }
 
-/// Writes the text to stdout unchanged, and flushes.
+/// Writes text for people to stdout, with invisible characters escaped, and flushes.
 pub(super) fn print(text: &str) -> Result<(), CommandFailure> {
+    print_verbatim(&escape_multiline(text))
+}
+
+/// Implements `eprint!` and `eprintln!`.
+pub(super) fn eprint_escaped(text: &str) {
+    eprint_verbatim(&escape_multiline(text));
+}
+
+/// Writes text with the command's own terminal control sequences to stderr. Ignores write errors, so that a
+/// closed stderr neither stops the command nor changes its exit code.
+pub(super) fn eprint_verbatim(text: &str) {
+    let _ = io::stderr().write_all(text.as_bytes());
+}
+
+/// Escapes the cells of a table row. Call this before measuring them, because escaping makes text wider.
+pub(super) fn escape_cells(row: &mut [String]) {
+    for cell in row {
+        if let Cow::Owned(escaped) = escape_line(cell) {
+            *cell = escaped;
+        }
+    }
+}
+
+/// Writes an export or JSON to stdout unchanged, and flushes.
+pub(super) fn print_verbatim(text: &str) -> Result<(), CommandFailure> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(stdout_failure)
 }
 
 pub(super) fn print_json<T: Serialize>(value: &T) -> Result<(), CommandFailure> {
     let text = serde_json::to_string_pretty(value).map_err(|e| CommandFailure::error(e.to_string()))?;
-    print(&(text + "\n"))
+    print_verbatim(&(text + "\n"))
 }
 
 /// Prints a value as JSON with `-o json`, and otherwise as formatted by `format_text`.
@@ -47,17 +80,25 @@ pub(super) fn print_table(
 
 /// Formats a table with a header, fitted to the terminal.
 pub(super) fn format_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
-    layout::render_table(header, rows.into_iter().collect(), layout::terminal_width())
+    let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
+    rows.iter_mut().for_each(|row| escape_cells(row));
+    layout::render_table(header, rows, layout::terminal_width())
 }
 
 /// Prints "name: value" lines, aligned.
 pub(super) fn print_fields(fields: &[(impl AsRef<str>, String)]) -> Result<(), CommandFailure> {
-    let width = fields.iter().map(|(k, _)| k.as_ref().len()).max().unwrap_or(0) + 1;
-    let text: String = fields
+    print(&format_fields(fields))
+}
+
+fn format_fields(fields: &[(impl AsRef<str>, String)]) -> String {
+    let labels: Vec<String> =
+        fields.iter().map(|(name, _)| format!("{}:", escape_line(name.as_ref()))).collect();
+    let width = labels.iter().map(String::len).max().unwrap_or(0);
+    labels
         .iter()
-        .map(|(k, v)| format!("{:width$} {v}\n", format!("{}:", k.as_ref()), width = width))
-        .collect();
-    print(&text)
+        .zip(fields)
+        .map(|(label, (_, value))| format!("{label:width$} {}\n", escape_message(value)))
+        .collect()
 }
 
 /// Formats a value, or `-` for `None`.
@@ -147,6 +188,15 @@ mod tests {
         assert_eq!(format_duration(Some(2_764_800.0)), "32d00h");
         assert_eq!(format_bytes(1023), "1023 B");
         assert_eq!(format_bytes(1536), "1.5 KiB");
+    }
+
+    /// Fails if a value adds a line, or if its column is measured before it is escaped.
+    #[test]
+    fn cells_and_fields_are_escaped_before_layout() {
+        let table = format_table(&["A", "B"], [vec!["\x1b\n".to_owned(), "x".to_owned()]]);
+        assert_eq!(table, "A         B\n\\u{1b}\\n  x\n");
+        let fields = [("a", "1\nstate: ok".to_owned()), ("long", "\u{202e}".to_owned())];
+        assert_eq!(format_fields(&fields), "a:    1\\nstate: ok\nlong: \\u{202e}\n");
     }
 
     #[test]

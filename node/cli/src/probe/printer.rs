@@ -14,6 +14,7 @@ use std::thread::JoinHandle;
 use std::time::SystemTime;
 use tidegate_api::ProbeReport;
 use tidegate_api::exit::CommandFailure;
+use tidegate_api::markup::{escape_line, escape_multiline};
 
 /// Capacity of the output queue. Further messages are dropped. The next message reports how many, unless it
 /// is a table or JSON.
@@ -82,7 +83,7 @@ impl ProbePrinter {
             0 => String::new(),
             count => format!(" ({count} earlier lines omitted)"),
         };
-        self.queue_message(PrintMessage::Line(format!("{time}  {text}{omitted_note}\n")))
+        self.queue_message(PrintMessage::Line(format!("{time}  {}{omitted_note}\n", escape_line(text))))
     }
 
     /// Queues `value` as one line of JSON.
@@ -169,7 +170,7 @@ fn run_writer(
             }
             PrintMessage::FinalText(text) => {
                 table.text = String::new();
-                text
+                escape_multiline(&text).into_owned()
             }
         };
         let text = format!("{erase}{text_above_table}{}", table.text);
@@ -184,7 +185,8 @@ fn format_report_cropped_to_terminal(report: &ProbeReport, output: OutputFormat)
     let (width, height) = size().ok().filter(|(width, height)| *width > 0 && *height > 0).unwrap_or((80, 24));
     let lines_max = usize::from(height.saturating_sub(ROWS_RESERVED_FOR_EVENTS).max(1));
     let text = render::format_report(report, output, lines_max);
-    text.lines()
+    escape_multiline(&text)
+        .lines()
         .take(lines_max)
         .map(|line| line.chars().take(width.into()).chain(['\n']).collect::<String>())
         .collect()

@@ -9,12 +9,13 @@ use super::state::{TopRow, TopState, total_bytes};
 use crate::TopOrder;
 use crate::chart::{percent_bar, sparkline};
 use crate::occupancy::{format_ageing, format_growth, format_percent, format_watermarks};
-use crate::output::{format_bytes, format_duration, format_endpoint, or_dash};
+use crate::output::{escape_cells, format_bytes, format_duration, format_endpoint, or_dash};
 use ratatui::buffer::Buffer;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, Widget};
+use tidegate_api::markup::escape_line;
 use tidegate_api::{AgeingStatus, NodeOccupancy};
 
 /// Width of a node's occupancy bar, in characters.
@@ -157,7 +158,7 @@ pub(super) fn draw_screen(state: &TopState, options: RenderOptions, area: Rect, 
 
 /// Draws one line of text, with an ellipsis in place of the words that do not fit.
 fn draw_line(text: &str, style: Style, area: Rect, buffer: &mut Buffer) {
-    Line::styled(truncate_words(text, usize::from(area.width)), style).render(area, buffer);
+    Line::styled(truncate_words(&escape_line(text), usize::from(area.width)), style).render(area, buffer);
 }
 
 /// Draws as many of `keys` as fit, followed by the key that quits.
@@ -333,6 +334,7 @@ fn draw_table(
 ) {
     // Rows below the visible area must not affect the column widths.
     rows.truncate(usize::from(area.height.saturating_sub(1)));
+    rows.iter_mut().for_each(|(cells, _)| escape_cells(cells));
     let cells: Vec<&[String]> = rows.iter().map(|(cells, _)| cells.as_slice()).collect();
     let widths = fit_column_widths(columns, &cells, usize::from(area.width));
     let fitted_row = |cells: &[String]| {

@@ -3,7 +3,7 @@
 use super::network::TunnelNetwork;
 use super::resolver::{self, DnsSettings};
 use super::status_file::{self, TunnelState, TunnelStatus};
-use crate::output::{format_duration, print};
+use crate::output::{format_duration, print, print_verbatim};
 use crate::signals::ShutdownSignals;
 use crate::{OutputFormat, TunnelConnectArgs};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -12,6 +12,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
+use tidegate_api::markup::escape_line;
 use tidegate_gateway_net::client::device::{
     self, AsyncDevice, BlockedIpFamilies, IPV4_MIN_MTU, IPV6_MIN_MTU, TUNNEL_MTU_MAX, TunWriter,
 };
@@ -212,10 +213,10 @@ impl TunnelSession {
     /// Prints an event on one line. JSON output also includes the tunnel's current status.
     fn print_event(&self, text: &str, mut event: serde_json::Value) -> Result<(), CommandFailure> {
         if self.output_format != OutputFormat::Json {
-            return print(&format!("{text}\n"));
+            return print(&format!("{}\n", escape_line(text)));
         }
         event["tunnel"] = json!(self.status);
-        print(&format!("{event}\n"))
+        print_verbatim(&format!("{event}\n"))
     }
 
     fn write_status_file(&self) {

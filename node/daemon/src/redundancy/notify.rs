@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use tidegate_api::markup::escape_line;
 use tidegate_api::{ServiceReport, ServiceState};
 use tidegate_config::{Config, NotifyConfig};
 use tidegate_dataplane::group::GroupId;
@@ -185,8 +186,7 @@ impl GroupChangeNotifier {
                 .map_or(RETRY_BACKOFF_RANGE.0, |(_, backoff)| backoff);
             let result: Result<(), String> = run_command(command, change, &node, &addresses).await;
             if result.is_ok() || before.is_some() {
-                let failure: Option<String> =
-                    result.clone().err().map(|it| it.replace(char::is_control, " "));
+                let failure: Option<String> = result.clone().err();
                 if self.failure(change.group).is_some() != failure.is_some() {
                     announce(change.group, is_active, failure.clone());
                 }
@@ -252,7 +252,10 @@ async fn run_command(
     match status {
         Ok(status) if status.success() => Ok(()),
         Ok(status) if stderr_output.is_empty() => Err(format!("{program}: {status}")),
-        Ok(status) => Err(format!("{program}: {status}; {}", String::from_utf8_lossy(&stderr_output).trim())),
+        Ok(status) => Err(format!(
+            "{program}: {status}; {}",
+            escape_line(String::from_utf8_lossy(&stderr_output).trim())
+        )),
         Err(error) => Err(format!("{program}: {error}")),
     }
 }
@@ -296,6 +299,9 @@ mod tests {
             .await
             .unwrap_err();
         assert!(failed.contains("no such route") && failed.contains('3'), "{failed}");
+        let two_lines = shell_command(r"printf 'a\nb\033\n' >&2; exit 1", 10);
+        let failed = run_command(&two_lines, change, "", "").await.unwrap_err();
+        assert!(failed.ends_with(r"; a\nb\u{1b}"), "{failed}");
         let timeout_error =
             run_command(&shell_command("exec sleep 600", 1), change, "", "").await.unwrap_err();
         assert!(timeout_error.contains("timeout_s"), "{timeout_error}");
