@@ -121,8 +121,7 @@ impl DraftPortTtl {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct DraftZone {
     pub(crate) name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) services: Option<Vec<DraftService>>,
+    pub(crate) services: Vec<DraftService>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) limit: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]

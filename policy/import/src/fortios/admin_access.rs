@@ -87,7 +87,7 @@ pub(super) fn write_zones<'t>(
         }
         out.draft.zones.push(DraftZone {
             name: zone.name.clone(),
-            services: Some(allowed),
+            services: allowed,
             ..DraftZone::default()
         });
     }

@@ -119,12 +119,10 @@ pub(super) fn write_zone_services(
         has_ssh |= sources.contains_key("ssh");
         let name = zones.get(tree.word(zone));
         if let Some(draft_zone) = draft.zones.iter_mut().find(|draft_zone| Some(&draft_zone.name) == name) {
-            draft_zone.services = Some(
-                sources
-                    .iter()
-                    .filter_map(|(service, nets)| DraftService::for_sources(service, nets))
-                    .collect(),
-            );
+            draft_zone.services = sources
+                .iter()
+                .filter_map(|(service, nets)| DraftService::for_sources(service, nets))
+                .collect();
         }
     }
     if !has_ssh && !draft.zones.is_empty() {

@@ -169,11 +169,7 @@ impl RuleWriter<'_, '_, '_> {
         }
         let tidegate_name = self.zone_name_allocator.allocate(name, |_| true);
         self.zone_names_by_junos_name.insert(name.to_owned(), tidegate_name.clone());
-        self.draft_policy.zones.push(DraftZone {
-            name: tidegate_name.clone(),
-            services: Some(Vec::new()),
-            ..DraftZone::default()
-        });
+        self.draft_policy.zones.push(DraftZone { name: tidegate_name.clone(), ..DraftZone::default() });
         tidegate_name
     }
 

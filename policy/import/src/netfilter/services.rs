@@ -7,6 +7,7 @@ use super::encoding::{self, IpFamily};
 use super::flows::{FlowAxis, FlowSet, LimitExceeded, merge_flow_sets, subtract_all};
 use super::objects::ObjectWriter;
 use super::rules::{RuleWriter, UNSUPPORTED_PORTS_REASON};
+use tidegate_rules::TUNNEL_ZONE;
 
 /// Maximum number of entries in a zone's `services`.
 const MAX_SERVICES_PER_ZONE: usize = 256;
@@ -95,9 +96,17 @@ impl RuleWriter<'_> {
                     });
                 }
             }
+            if permits_all && zone.name == TUNNEL_ZONE {
+                let reason = "VPN clients share this zone, so it may reach no service on the firewall itself. \
+                    List the services that it needs in its `services`";
+                self.report.add_finding(0, reason, TrafficEffect::DeniesMore, Some("zone tunnel"));
+                services.clear();
+            } else if permits_all {
+                services = vec![DraftService::Name("any".to_owned())];
+            }
             objects.draft_policy.zones.push(DraftZone {
                 name: zone.name.clone(),
-                services: (!permits_all).then_some(services),
+                services,
                 ..Default::default()
             });
         }

@@ -66,7 +66,7 @@ fn zone_services(imported: &ImportResult, zone: &str) -> Vec<String> {
     parse_valid_policy(imported);
     let policy: toml::Table = imported.policy.parse().unwrap();
     let zone = policy["zone"].as_array().unwrap().iter().find(|entry| entry["name"].as_str() == Some(zone));
-    let Some(services) = zone.unwrap().get("services") else { return vec!["everything".to_owned()] };
+    let services: &toml::Value = &zone.unwrap()["services"];
     let describe = |service: &toml::Value| match service.as_str() {
         Some(name) => name.to_owned(),
         None => {

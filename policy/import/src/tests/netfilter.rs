@@ -236,6 +236,18 @@ fn input_chain_becomes_zone_services() {
     assert!(summary_contains(&imported, "--address"));
 }
 
+/// Fails if an open input chain leaves out `services`, or opens the node to VPN clients.
+#[test]
+fn open_input_chain_permits_any_service() {
+    let zones = zone_options(&[("a", "a0"), ("tunnel", "b0")]);
+    let options =
+        ImportOptions { interfaces_by_zone: &zones, extra_file_texts: &[""], ..ImportOptions::default() };
+    let imported = import(Vendor::Iptables, &filter_table(""), &options).unwrap();
+    assert_eq!(zone_services(&imported, "a"), ["any"]);
+    assert!(zone_services(&imported, "tunnel").is_empty());
+    assert!(summary_contains(&imported, "VPN clients share this zone"));
+}
+
 /// Fails if the node's own SSH is opened on a port that the original forwards to a server.
 #[test]
 fn forwarded_port_is_excluded_from_services() {
