@@ -61,24 +61,43 @@ pub struct CheckReport {
     pub parsed_policy: Option<PolicyFile>,
 }
 
+/// The errors that a check reports only as warnings.
+#[derive(Clone, Copy, Default)]
+struct Tolerated {
+    /// A zone that has no `services`.
+    missing_services: bool,
+    /// Every other error that an earlier release accepted.
+    earlier_errors: bool,
+}
+
 /// Checks the text of a policy file. `file_name` is used in diagnostics. Never panics, whatever the input.
 pub fn check(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, false, None)
+    check_text(text, file_name, Tolerated::default(), None)
 }
 
 /// Like [`check`], but also warns about certificates, revocation lists and rules that have expired at `now_unix_s`.
 pub fn check_at_time(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
-    check_text(text, file_name, false, Some(now_unix_s))
+    check_text(text, file_name, Tolerated::default(), Some(now_unix_s))
+}
+
+/// Like [`check_at_time`], for a stored policy that is applied again. A zone without `services` is only a warning.
+pub fn check_stored_policy(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
+    check_text(text, file_name, Tolerated { missing_services: true, earlier_errors: false }, Some(now_unix_s))
 }
 
 /// Like [`check`], for a policy that a cluster has committed, possibly under an earlier release. Anything
 /// that an earlier release accepted but [`check`] rejects is only a warning.
 pub fn check_committed_policy(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, true, None)
+    check_text(text, file_name, Tolerated { missing_services: true, earlier_errors: true }, None)
 }
 
-fn check_text(text: &str, file_name: &str, is_committed: bool, now_unix_s: Option<i64>) -> CheckReport {
-    let mut report = collect_diagnostics(text, file_name, is_committed, now_unix_s);
+/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` is an error.
+pub fn check_first_policy(text: &str, file_name: &str) -> CheckReport {
+    check_text(text, file_name, Tolerated { missing_services: false, earlier_errors: true }, None)
+}
+
+fn check_text(text: &str, file_name: &str, tolerated: Tolerated, now_unix_s: Option<i64>) -> CheckReport {
+    let mut report = collect_diagnostics(text, file_name, tolerated, now_unix_s);
     secrets::redact_diagnostics(&mut report.errors, text);
     report
 }
@@ -86,7 +105,7 @@ fn check_text(text: &str, file_name: &str, is_committed: bool, now_unix_s: Optio
 fn collect_diagnostics(
     text: &str,
     file_name: &str,
-    is_committed: bool,
+    tolerated: Tolerated,
     now_unix_s: Option<i64>,
 ) -> CheckReport {
     if text.len() > FILE_BYTES_MAX {
@@ -99,7 +118,7 @@ fn collect_diagnostics(
     match DeTable::parse(text) {
         Ok(document) => {
             let mut r = DiagnosticCollector::new(text, file_name);
-            (r.is_policy_committed, r.now_unix_s) = (is_committed, now_unix_s);
+            (r.is_policy_committed, r.now_unix_s) = (tolerated.earlier_errors, now_unix_s);
             if origin::without_origin_headers(text).trim().is_empty() {
                 let help = "add rules; if you intend to deny all traffic, add a comment line so that the \
                             file is not empty"
@@ -114,7 +133,7 @@ fn collect_diagnostics(
                 );
                 r.warn(0, message, POLICY_TOO_LONG_HELP.to_string());
             }
-            let file = parse_document(document.get_ref(), text, &mut r);
+            let file = parse_document(document.get_ref(), text, tolerated, &mut r);
             build_report(r, Some(file))
         }
         Err(_) => {
@@ -126,7 +145,7 @@ fn collect_diagnostics(
             let repaired = toml_repair::repair(text, &ARRAY_OF_TABLES_KEYS);
             let mut r = DiagnosticCollector::from_repaired_text(&repaired, file_name);
             if let Ok(document) = DeTable::parse(&repaired.text) {
-                parse_document(document.get_ref(), text, &mut r);
+                parse_document(document.get_ref(), text, tolerated, &mut r);
             }
             build_report(r, None)
         }
@@ -166,7 +185,12 @@ fn build_report(mut r: DiagnosticCollector<'_>, file: Option<PolicyFile>) -> Che
     CheckReport { errors, warnings, parsed_policy: file }
 }
 
-fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollector<'_>) -> PolicyFile {
+fn parse_document(
+    document: &DeTable<'_>,
+    text: &str,
+    tolerated: Tolerated,
+    r: &mut DiagnosticCollector<'_>,
+) -> PolicyFile {
     let root = TomlSection::open(document, 0, "the policy file".into(), POLICY_KEYS, r);
     let (mut zones, mut sets, mut apps) = (IndexByName::new(), IndexByName::new(), IndexByName::new());
     let mut remaining_prefix_budget = PREFIXES_PER_POLICY_MAX + 1;
@@ -182,6 +206,7 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
     let named_limits: Vec<NamedLimit> = limits::parse_named_limits(&root, &mut limit_index_by_name, r);
     let groups = groups::parse_groups(&root, r);
     let zone_tables = objects::parse_zones(&root, &mut zones, r);
+    let missing_services = services::find_missing_services(document, &zone_tables, r);
     let address_sets = objects::parse_address_sets(&root, &mut sets, &mut remaining_prefix_budget, r);
     let mut lists = IndexByName::new();
     let address_lists = lists::parse_address_lists(&root, &mut lists, &sets, r);
@@ -266,5 +291,6 @@ fn parse_document(document: &DeTable<'_>, text: &str, r: &mut DiagnosticCollecto
         nat64_rules::check_rules(&file, r);
         crate::parse::balance::check_balance(&root, &file, r);
     }
+    services::report_missing_services(missing_services, tolerated.missing_services, r);
     file
 }

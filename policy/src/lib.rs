@@ -55,13 +55,17 @@ pub mod toml_repair;
 pub mod units;
 mod warnings;
 
-pub use check::{CheckReport, FILE_BYTES_MAX, check, check_at_time, check_committed_policy};
+pub use check::{
+    CheckReport, FILE_BYTES_MAX, check, check_at_time, check_committed_policy, check_first_policy,
+    check_stored_policy,
+};
 pub use credentials::certificate_expiry_unix_s;
 pub use diagnostic::{Diagnostic, Severity};
 pub use fields::{looks_like_address, parse_prefix};
 pub use parse::keys::POLICY_KEYS;
 pub use parse::objects::{ADDRESS_SETS_MAX, APPLICATIONS_MAX, PREFIXES_PER_POLICY_MAX, ZONES_MAX};
 pub use parse::rules::RULES_MAX;
+pub use parse::services::{is_vpn_zone, zones_without_services};
 pub use peer_range::wireguard_peer_range;
 pub use report::DIAGNOSTICS_PER_SEVERITY_MAX;
 pub use revocation::{certificate_id, crl_warning};

@@ -223,6 +223,10 @@ pub struct ApplyRequest {
     /// One line of up to 200 characters for the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
+    /// Accept zones without `services`, because the text is a stored policy or differs from one only in its
+    /// WireGuard peers.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub allow_missing_services: bool,
 }
 
 /// Request body of `policy rollback`.

@@ -44,6 +44,7 @@ impl ApplyArgs<'_> {
             confirm_within_ms: to_millis(self.confirm_within),
             allow_lockout: self.yes,
             comment: self.comment.clone(),
+            allow_missing_services: false,
         })
     }
 }
@@ -79,6 +80,22 @@ pub(super) async fn run_apply(
         _ => eprint!("{}", candidate::describe_candidate_denials(&watched)),
     }
     result
+}
+
+/// Sends a request that has `allow_missing_services`. A daemon before 0.11.0 rejects that field and does not need
+/// it, so it gets the request again without the field.
+pub(super) async fn apply_stored_policy(
+    client: &ControlClient,
+    request: ApplyRequest,
+) -> Result<PolicyChangeResponse, CommandFailure> {
+    match client.query(request::ApplyPolicy, &request).await {
+        Err(failure) if failure.message.contains("allow_missing_services") => {
+            client
+                .query(request::ApplyPolicy, &ApplyRequest { allow_missing_services: false, ..request })
+                .await
+        }
+        result => result,
+    }
 }
 
 /// Shows the diff and the effect of a change on stderr. The daemon runs all of its checks.

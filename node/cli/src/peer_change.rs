@@ -1,6 +1,7 @@
 //! The steps that `gateway add-peer`, `remove-peer` and `import` share: validating and applying an edited
 //! copy of the active policy.
 
+use super::apply::apply_stored_policy;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::{ApplyRequest, PolicyChangeResponse, PolicyHistory, PolicyText, PolicyTextQuery, request};
@@ -84,6 +85,7 @@ pub(super) async fn apply_edited_policy(
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout,
+        allow_missing_services: true,
     };
-    client.query(request::ApplyPolicy, &request).await
+    apply_stored_policy(client, request).await
 }

@@ -3,7 +3,7 @@
 use super::OutputFormat;
 use super::output::{
     or_dash, policy_confirmation_reminder, print, print_as_json_or_text, print_fields, print_json,
-    print_table, warn_unanswered_nodes, warn_unanswered_workers,
+    print_table, print_verbatim, warn_unanswered_nodes, warn_unanswered_workers,
 };
 use super::policy_peers::with_kept_peers;
 use crate::args::policy::saturating_millis;
@@ -62,26 +62,6 @@ pub(super) fn run_check(file: &Path, output: OutputFormat) -> CommandResult {
 /// choice may be deliberate.
 fn protection_notes(file: &PolicyFile) -> Vec<String> {
     let mut notes: Vec<String> = Vec::new();
-    let (tunnel_zones, unrestricted_zones): (Vec<&str>, Vec<&str>) = file
-        .zones
-        .iter()
-        .filter(|zone| zone.permitted_host_services.is_none())
-        .map(|zone| &*zone.name)
-        .partition(|zone| file.is_tunnel_zone(zone));
-    if !unrestricted_zones.is_empty() {
-        notes.push(format!(
-            "hosts in these zones can reach every service that runs on the firewall nodes: {}; to restrict \
-             access, set `services` in each zone",
-            unrestricted_zones.join(", ")
-        ));
-    }
-    if !tunnel_zones.is_empty() {
-        notes.push(format!(
-            "VPN peers and clients in these zones can reach no service on the firewall nodes: {}; to permit \
-             some, set `services`. An interface in such a zone is not restricted",
-            tunnel_zones.join(", ")
-        ));
-    }
     if file.limits.is_fair_share_disabled {
         notes.push(
             "fair share is off, so one host without a limit can fill the session table; to turn it on, \
@@ -400,10 +380,12 @@ pub(super) async fn run_export(
     if omit_header {
         policy.export_header = None;
     }
-    print_as_json_or_text(output, &policy, |policy| {
+    if output == OutputFormat::Json {
+        print_json(&policy)?;
+    } else {
         let origin = policy.export_header.as_ref().map_or(String::new(), |line| format!("{line}\n"));
-        origin + &policy.text
-    })?;
+        print_verbatim(&(origin + &policy.text))?;
+    }
     Ok(Exit::Ok)
 }
 
@@ -419,7 +401,7 @@ mod tests {
         let limit = "[[limit]]\nname = \"public\"\nsyn_flood = 500\n";
         for (text, expected) in [
             ("[limits]\n".to_owned(), None),
-            ("[[zone]]\nname = \"a\"\n".to_owned(), Some("on the firewall nodes: a;")),
+            ("[[zone]]\nname = \"tunnel\"\n".to_owned(), None),
             ("[limits]\nfair_share = false\n".to_owned(), Some("fair share is off")),
             (format!("{limit}log_only = true\n"), Some("refuse no flows: public;")),
             (port_forward.to_owned(), Some("set `syn_flood`")),

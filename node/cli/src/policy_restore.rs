@@ -2,7 +2,7 @@
 //! [`tidegate_policy::restore`].
 
 use super::OutputFormat;
-use super::apply::warn_nodes_not_enforcing_revision;
+use super::apply::{apply_stored_policy, warn_nodes_not_enforcing_revision};
 use super::blocks::describe_unconfirmed_nodes;
 use super::output::print_as_json_or_text;
 use super::policy_backup::BackupSummary;
@@ -63,9 +63,10 @@ pub(super) async fn run_restore(
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: yes,
+        allow_missing_services: true,
     };
     let preview: PolicyChangeResponse =
-        client.query(request::ApplyPolicy, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
+        apply_stored_policy(client, ApplyRequest { dry_run: true, ..change.clone() }).await?;
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
     let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
@@ -259,7 +260,7 @@ impl Restore<'_> {
             allow_lockout: true,
             ..self.change.clone()
         };
-        let applied: PolicyChangeResponse = self.client.query(request::ApplyPolicy, &change).await?;
+        let applied: PolicyChangeResponse = apply_stored_policy(self.client, change).await?;
         self.revision = applied.revision;
         match warn_nodes_not_enforcing_revision(&applied) {
             Exit::Ok => {}

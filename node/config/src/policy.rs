@@ -29,6 +29,17 @@ pub fn check_committed_policy(name: &str, text: &str) -> CheckedPolicy {
     into_checked_policy(tidegate_policy::check_committed_policy(text, name))
 }
 
+/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` is an error.
+pub fn check_first_policy(name: &str, text: &str) -> CheckedPolicy {
+    into_checked_policy(tidegate_policy::check_first_policy(text, name))
+}
+
+/// Like [`check_at_current_time`], for a stored policy that is applied again. A zone without `services` is only a
+/// warning.
+pub fn check_stored_policy(name: &str, text: &str) -> CheckedPolicy {
+    into_checked_policy(tidegate_policy::check_stored_policy(text, name, now_unix_s()))
+}
+
 /// Replaces the `hidden:` placeholders in `text` with the secrets from `active_policy`.
 ///
 /// # Errors

@@ -255,7 +255,10 @@ impl PolicyObjects<'_> {
                 let guess = closest_name_with_budget(name, known, &mut r.suggestion_comparisons_left);
                 let help = match guess {
                     Some(guess) => format!("did you mean \"{guess}\"?"),
-                    None => format!("declare it: [[zone]] name = {name:?}"),
+                    None if name == tidegate_rules::TUNNEL_ZONE => {
+                        format!("declare it: [[zone]] name = {name:?}")
+                    }
+                    None => format!("declare it: [[zone]] name = {name:?}, services = []"),
                 };
                 r.report_missing_if_fully_parsed(
                     at,

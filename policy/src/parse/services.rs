@@ -5,8 +5,9 @@ use crate::parse::keys::SERVICE_KEYS;
 use crate::parse::rules::PolicyObjects;
 use crate::reader::{TomlSection, describe_type, start_offset};
 use crate::report::DiagnosticCollector;
-use tidegate_rules::{AddressRef, NODE_SERVICES, PolicyFile, ServiceRef, ZoneService};
-use toml::de::DeValue;
+use std::collections::BTreeSet;
+use tidegate_rules::{AddressRef, NODE_SERVICES, PolicyFile, ServiceRef, TUNNEL_ZONE, Zone, ZoneService};
+use toml::de::{DeTable, DeValue};
 
 /// Maximum number of services in one zone.
 const SERVICES_PER_ZONE_MAX: usize = 256;
@@ -14,8 +15,10 @@ const SERVICES_PER_ZONE_MAX: usize = 256;
 /// service separately.
 const TOTAL_SOURCE_PREFIXES_MAX: usize = 100_000;
 const SERVICES_HELP: &str = "write services = [\"ssh\", \"ping\"], or [] for none";
+const MISSING_SERVICES_HELP: &str = "say which services on the firewall itself this zone may reach: add \
+    services = [\"ssh\", \"ping\"], services = [] for none, or services = [\"any\"] for all";
 
-/// Parses a zone's `services`. Returns `None` if the key is absent, in which case all services are reachable.
+/// Parses a zone's `services`. Returns `None` if the key is absent; the node decides what that means.
 /// Also returns `None`, after reporting an error, if the value is not a list.
 pub(crate) fn parse_services(
     zone: &TomlSection<'_>,
@@ -84,6 +87,54 @@ pub(crate) fn parse_services(
         found.push(service);
     }
     Some(found)
+}
+
+/// Returns the offset and label of each zone that needs `services` and lacks the key, unless another error
+/// explains its absence.
+pub(crate) fn find_missing_services(
+    document: &DeTable<'_>,
+    zones: &[(TomlSection<'_>, Zone)],
+    r: &DiagnosticCollector<'_>,
+) -> Vec<(usize, String)> {
+    // The zones are read from the document, so that a peer with an error still exempts its zone.
+    let peers = document.get("wireguard").and_then(|it| it.get_ref().get("peer"));
+    let peers =
+        peers.map_or(&[][..], |it| it.get_ref().as_array().map_or(std::slice::from_ref(it), |all| &all[..]));
+    let vpn_zones: BTreeSet<&str> = peers
+        .iter()
+        .filter_map(|peer| peer.get_ref().get("zone")?.get_ref().as_str())
+        .chain([TUNNEL_ZONE])
+        .collect();
+    zones
+        .iter()
+        .filter(|(_, zone)| r.is_fully_parsed && !vpn_zones.contains(&*zone.name))
+        .filter(|(table, _)| {
+            table.get("services").is_none() && !table.is_misspelt_or_misplaced("services", r)
+        })
+        .map(|(table, _)| (table.header_offset, table.diagnostic_label.clone()))
+        .collect()
+}
+
+/// Reports the result of [`find_missing_services`] as errors, or as warnings if `is_tolerated`.
+pub(crate) fn report_missing_services(
+    zones: Vec<(usize, String)>,
+    is_tolerated: bool,
+    r: &mut DiagnosticCollector<'_>,
+) {
+    for (offset, label) in zones {
+        let (message, help) = (format!("{label} has no `services`"), MISSING_SERVICES_HELP.to_owned());
+        if is_tolerated { r.warn(offset, message, help) } else { r.error(offset, message, help) }
+    }
+}
+
+/// Returns true if `zone` is the zone `tunnel` or the zone of a WireGuard peer. Such a zone needs no `services`.
+pub fn is_vpn_zone(file: &PolicyFile, zone: &str) -> bool {
+    zone == TUNNEL_ZONE || file.is_tunnel_zone(zone)
+}
+
+/// Returns the names of the zones that have no `services`, including VPN zones.
+pub fn zones_without_services(file: &PolicyFile) -> impl Iterator<Item = &str> {
+    file.zones.iter().filter(|zone| zone.permitted_host_services.is_none()).map(|zone| &*zone.name)
 }
 
 /// Resolves a service name. An application defined in the policy takes precedence over a built-in node

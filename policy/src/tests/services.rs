@@ -7,7 +7,9 @@ const PERMIT_ALL_RULE: &str = "[[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"b\"\
                     application = \"any\"\naction = \"permit\"\n";
 
 fn policy_with_services(services: &str) -> String {
-    format!("[[zone]]\nname = \"a\"\nservices = {services}\n[[zone]]\nname = \"b\"\n{PERMIT_ALL_RULE}")
+    format!(
+        "[[zone]]\nname = \"a\"\nservices = {services}\n[[zone]]\nname = \"b\"\nservices = []\n{PERMIT_ALL_RULE}"
+    )
 }
 
 /// Fails if a mistake is accepted or gets the wrong message.
@@ -61,4 +63,65 @@ fn service_source_prefixes_are_limited() {
     let both =
         policy_with_services(&format!("[{ssh_service}, {}]", ssh_service.replace("ssh", "ping"))) + &set;
     assert!(format_diagnostics(&check(&both, "p")).contains("more than 100000 prefixes"));
+}
+
+const WIREGUARD_SITE: &str = r#"zone = [{ name = "tunnel" }, { name = "branch" }]
+group = [{ id = 1, addresses = { inside = "10.0.2.1" } }]
+[wireguard]
+group = 1
+public_key = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="
+[[wireguard.peer]]
+name = "ann"
+public_key = "AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI="
+allowed = ["10.98.0.2/32"]
+zone = "branch"
+"#;
+
+/// Fails if a new policy may omit the key, or if a stored one may not.
+#[test]
+fn missing_services_is_refused_only_in_new_policy() {
+    let text = "# A comment.\n[[zone]]\nname = \"a\"\n";
+    for report in [check(text, "p"), crate::check_at_time(text, "p", 0), crate::check_first_policy(text, "p")]
+    {
+        let [error] = &report.errors[..] else { panic!("{:?}", report.errors) };
+        assert_eq!((error.line, &*error.message), (2, "zone `a` has no `services`"));
+        let help: &str = error.suggestion.as_deref().unwrap();
+        assert!(["[\"ssh\", \"ping\"]", "[]", "[\"any\"]"].iter().all(|it| help.contains(it)), "{help}");
+    }
+    for report in [crate::check_committed_policy(text, "p"), crate::check_stored_policy(text, "p", 0)] {
+        assert!(report.warnings.iter().any(|it| it.message == "zone `a` has no `services`"));
+        assert_eq!(report.parsed_policy.unwrap().zones[0].permitted_host_services, None);
+    }
+}
+
+/// Fails if a rollback tolerates more than the missing key, or if a first start refuses more.
+#[test]
+fn missing_services_is_tolerated_separately() {
+    assert!(crate::check_stored_policy("", "p", 0).parsed_policy.is_none());
+    assert!(crate::check_first_policy("", "p").parsed_policy.is_some());
+}
+
+/// Fails if a VPN zone needs the key, or is offered `["any"]` because its peer has an error.
+#[test]
+fn vpn_zones_need_no_services() {
+    for text in ["[[zone]]\nname = \"tunnel\"\n", WIREGUARD_SITE] {
+        let report = check(text, "p");
+        assert!(report.errors.is_empty(), "{}", format_diagnostics(&report));
+    }
+    for (old, new) in
+        [("10.98.0.2/32", "nonsense"), (", { name = \"branch\" }", ""), ("{ name = \"tunnel\" }, ", "")]
+    {
+        let report = check(&WIREGUARD_SITE.replace(old, new), "p");
+        let output = format_diagnostics(&report);
+        assert!(!report.errors.is_empty() && !output.contains("[\"any\"]"), "{output}");
+    }
+}
+
+/// Fails if one mistake in the key causes two errors.
+#[test]
+fn faulty_services_is_not_also_missing() {
+    for line in ["servics = []", "services = 1"] {
+        let report = check(&format!("[[zone]]\nname = \"a\"\n{line}\n"), "p");
+        assert_eq!(report.errors.len(), 1, "{}", format_diagnostics(&report));
+    }
 }

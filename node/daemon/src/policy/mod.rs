@@ -3,24 +3,33 @@
 //! [`PolicyStore`] holds the active policy and the table of zone, rule and application names, to which
 //! [`PeerNameLearner`] adds the names in replicated sessions. [`commit_confirm`] tracks the unconfirmed
 //! revision of a standalone node. [`crate::core::delivery`] sends the active policy to the workers.
+//! `omitted_services` decides what it means that a zone has no `services`.
 
 pub(crate) mod commit_confirm;
+mod omitted_services;
+#[cfg(test)]
+mod omitted_services_tests;
+
+pub(crate) use omitted_services::PolicyOrigin;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use omitted_services::{OmittedServices, Resolution};
 use sha2::{Digest, Sha256};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::SystemTime;
 use tidegate_api::files::read_utf8;
-use tidegate_config::PortConfig;
 use tidegate_config::policy::{
-    CheckedPolicy, check_at_current_time, check_committed_policy, fill_in_secret_placeholders,
+    CheckedPolicy, check_at_current_time, check_committed_policy, check_first_policy,
+    fill_in_secret_placeholders,
 };
+use tidegate_config::{Config, PortConfig};
 use tidegate_dataplane::names::{AppId, NameRegistry, RuleId, ZoneId};
 use tidegate_policy::diagnostic::Diagnostic;
 use tidegate_policy::text::TextError;
+use tidegate_policy::{is_vpn_zone, zones_without_services};
 use tidegate_rules::used_ids::UsedIds;
 use tidegate_rules::{CompileError, Policy, PolicyFile, TUNNEL_ZONE};
 use tidegate_sync::replication::{MAX_LEARNED_NAMES_PER_PEER, NameTable};
@@ -56,6 +65,9 @@ pub(crate) struct ActivePolicy {
     /// The time of activation.
     pub loaded_at: SystemTime,
     pub warnings: Vec<Diagnostic>,
+    /// The zones that lack a required `services` key and are not open for that reason. Their list in
+    /// `policy_file` is empty, and their ports keep their last confirmed list.
+    pub zones_with_unknown_services: BTreeSet<String>,
 }
 
 impl ActivePolicy {
@@ -79,25 +91,36 @@ impl ActivePolicy {
         (!zones_without_port.is_empty() && !ports.is_empty()).then(message)
     }
 
-    /// Returns a message that names the zones that have an interface on this node and no `services`
-    /// restriction, so that all of the node's services are reachable from them. Returns `None` if there are
-    /// none.
-    pub(crate) fn describe_zones_without_service_restriction(&self, ports: &[PortConfig]) -> Option<String> {
-        let has_port = |name: &str| ports.iter().any(|port| port.zone == *name);
-        let zones = self
-            .policy_file
-            .zones
+    /// Returns a message that names the zones that lack a required `services` key, and the VPN zones whose
+    /// interfaces on this node are open because they lack it. Returns `None` if there are none.
+    pub(crate) fn describe_missing_services(&self, ports: &[PortConfig]) -> Option<String> {
+        let file: &PolicyFile = &self.policy_file;
+        let (mut open_vpn, open): (Vec<&str>, Vec<&str>) =
+            zones_without_services(file).partition(|zone| is_vpn_zone(file, zone));
+        open_vpn.retain(|zone| ports.iter().any(|port| port.zone == *zone));
+        let unknown: Vec<&str> = self.zones_with_unknown_services.iter().map(String::as_str).collect();
+        let open_effect: &str = "hosts on the interfaces there can reach every service on the node";
+        let choices: &str = r#"`services = ["ssh", "ping"]`, `[]` for no service, or `["any"]` for all"#;
+        let findings = [
+            (open, open_effect, choices),
+            (unknown, "the interfaces there keep their last confirmed list", choices),
+            (
+                open_vpn,
+                open_effect,
+                "`services` with only what VPN peers and clients may reach too, or `services = []`",
+            ),
+        ];
+        let messages: Vec<String> = findings
             .iter()
-            .filter(|zone| zone.permitted_host_services.is_none() && has_port(&zone.name));
-        let unrestricted: Vec<&str> = zones.map(|zone| &*zone.name).collect();
-        let message = || {
-            format!(
-                "all network services on this node are reachable from {}; to restrict access, set the \
-                 zone's `services` in the policy",
-                format_zone_list(&unrestricted)
-            )
-        };
-        (!unrestricted.is_empty()).then(message)
+            .filter(|(zones, ..)| !zones.is_empty())
+            .map(|(zones, effect, fix)| {
+                format!(
+                    "the policy sets no `services` for {}, so {effect}; add {fix}",
+                    format_zone_list(zones)
+                )
+            })
+            .collect();
+        (!messages.is_empty()).then(|| messages.join("; "))
     }
 }
 
@@ -157,7 +180,13 @@ pub(crate) struct PolicyStore {
     name_registry: ArcSwap<NameRegistry>,
     /// Serializes loads, and holds the last revision number assigned to a locally loaded policy.
     last_local_revision_lock: Mutex<u32>,
+    /// True if the node starts without any state, so that its policy file must have all required keys.
+    is_first_start: bool,
+    omitted_services: Mutex<OmittedServices>,
 }
+
+/// A checked policy whose zones without `services` have been resolved.
+type ResolvedPolicy = (CheckedPolicy, Resolution);
 
 impl PolicyStore {
     /// Creates a store with no active policy.
@@ -167,7 +196,43 @@ impl PolicyStore {
             active_policy: ArcSwapOption::empty(),
             name_registry: ArcSwap::from_pointee(NameRegistry::default()),
             last_local_revision_lock: Mutex::new(0),
+            is_first_start: false,
+            omitted_services: Mutex::default(),
         }
+    }
+
+    /// Creates the store of a node that is starting. It writes nothing before [`Self::finish_start`].
+    pub(crate) fn open(config: &Config, is_first_start: bool) -> Self {
+        let port_zones: BTreeSet<String> = config.ports.iter().map(|port| port.zone.clone()).collect();
+        let omitted = OmittedServices::open(&config.cluster.state_directory, port_zones, is_first_start);
+        PolicyStore {
+            is_first_start,
+            omitted_services: Mutex::new(omitted),
+            ..Self::new(config.policy.clone())
+        }
+    }
+
+    /// Starts to record in the state directory which policies predate the upgrade. `stored_revisions` has the
+    /// hashes of the revisions that this member has stored, oldest first.
+    pub(crate) fn finish_start(&self, state_directory: &Path, stored_revisions: &[[u8; 32]]) {
+        lock(&self.omitted_services).finish_start(state_directory, stored_revisions);
+    }
+
+    /// Gives the zones without `services` the meaning that they would have if `file` were activated. `sha256` is
+    /// the hash of the text as it is stored.
+    pub(crate) fn resolve_omitted_services(
+        &self,
+        file: &mut PolicyFile,
+        sha256: &[u8; 32],
+        origin: PolicyOrigin,
+    ) {
+        lock(&self.omitted_services).resolve(file, sha256, origin);
+    }
+
+    fn resolve(&self, mut checked: CheckedPolicy, sha256: &[u8; 32], origin: PolicyOrigin) -> ResolvedPolicy {
+        let resolution =
+            checked.1.as_mut().map(|file| lock(&self.omitted_services).resolve(file, sha256, origin));
+        (checked, resolution.unwrap_or_default())
     }
 
     pub(crate) fn path(&self) -> Option<&PathBuf> {
@@ -205,10 +270,10 @@ impl PolicyStore {
             }
         })?;
         let mut last_revision = lock(&self.last_local_revision_lock);
-        let (diagnostics, mut parsed): CheckedPolicy = if *last_revision == 0 {
-            check_committed_policy(&source_name, &text)
-        } else {
-            check_at_current_time(&source_name, &text)
+        let (diagnostics, mut parsed): CheckedPolicy = match *last_revision {
+            0 if self.is_first_start => check_first_policy(&source_name, &text),
+            0 => check_committed_policy(&source_name, &text),
+            _ => check_at_current_time(&source_name, &text),
         };
         let mut full_text = Cow::Borrowed(text.as_str());
         // Replace `hidden:` placeholders with the secrets from the active policy. With no active policy, a
@@ -224,15 +289,17 @@ impl PolicyStore {
                 parsed = check_at_current_time(&source_name, full_text).1;
             }
         }
-        if let Some(next) = &parsed {
+        let text_sha256: [u8; 32] = sha256(&full_text);
+        let resolved: ResolvedPolicy = self.resolve((diagnostics, parsed), &text_sha256, PolicyOrigin::File);
+        if let ((_, Some(next)), _) = &resolved {
             check_change(self.active_policy().as_ref().map(|policy| &policy.policy_file), next)?;
         }
         let active_policy = self.compile_and_activate(
             &source_name,
             &source_name,
             &full_text,
-            sha256(&full_text),
-            (diagnostics, parsed),
+            text_sha256,
+            resolved,
             *last_revision + 1,
         )?;
         *last_revision += 1;
@@ -250,20 +317,21 @@ impl PolicyStore {
     ) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
         let _load_guard = lock(&self.last_local_revision_lock);
         let name = format!("revision {revision}");
-        self.compile_and_activate(&name, source, text, sha256, check_committed_policy(&name, text), revision)
+        let resolved = self.resolve(check_committed_policy(&name, text), &sha256, PolicyOrigin::Cluster);
+        self.compile_and_activate(&name, source, text, sha256, resolved, revision)
     }
 
     /// Reactivates an earlier policy with the next revision number.
     pub(crate) fn reactivate(&self, previous: &ActivePolicy) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
         let mut last_revision = lock(&self.last_local_revision_lock);
         let (name, text) = ("rollback target", previous.policy.source_text());
-        let checked = check_committed_policy(name, text);
+        let resolved = self.resolve(check_committed_policy(name, text), &previous.sha256, PolicyOrigin::File);
         let active_policy = self.compile_and_activate(
             name,
             &previous.loaded_from,
             text,
             previous.sha256,
-            checked,
+            resolved,
             *last_revision + 1,
         )?;
         *last_revision += 1;
@@ -297,10 +365,10 @@ impl PolicyStore {
         source: &str,
         text: &str,
         sha256: [u8; 32],
-        checked: CheckedPolicy,
+        resolved: ResolvedPolicy,
         revision: u32,
     ) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
-        let (diagnostics, file): CheckedPolicy = checked;
+        let ((diagnostics, file), resolution): ResolvedPolicy = resolved;
         let source_name = || name.to_owned();
         let Some(policy_file) = file else {
             return Err(PolicyLoadError::Invalid {
@@ -314,6 +382,7 @@ impl PolicyStore {
             tidegate_rules::compile(&policy_file, revision, &mut names).map_err(|compile_error| {
                 PolicyLoadError::CompileFailed { source_name: source_name(), compile_error }
             })?;
+        lock(&self.omitted_services).remember(&resolution);
         let active_policy = Arc::new(ActivePolicy {
             policy: Arc::new(policy),
             policy_file,
@@ -321,6 +390,7 @@ impl PolicyStore {
             loaded_from: source.to_owned(),
             loaded_at: SystemTime::now(),
             warnings: diagnostics,
+            zones_with_unknown_services: resolution.zones_with_unknown_services,
         });
         self.name_registry.store(Arc::new(names));
         self.active_policy.store(Some(active_policy.clone()));
@@ -403,7 +473,6 @@ impl NameTable for PeerNameLearner<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::path::Path;
     use tidegate_config::parse;
 
     const THREE_ZONE_POLICY: &str =

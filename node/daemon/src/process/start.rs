@@ -23,6 +23,7 @@ use crate::telemetry::log_queue;
 use axum::Router;
 use futures::FutureExt;
 use futures::future::OptionFuture;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -100,11 +101,12 @@ fn run_node(config_path: &Path, build_router: ControlRouterFn) -> Result<(), Com
         config.cluster.state_directory = directory;
     }
     logging::init(config.log_level, config.log_format);
+    let is_first_start: bool = is_first_start(&config.cluster.state_directory);
     // A witness does not forward, so it needs no capabilities and leaves kernel forwarding alone.
     let guards = match config.role {
         Role::Node => {
             caps::check_capabilities().map_err(|e| CommandFailure::error(e.to_string()))?;
-            supervise::enforce_kernel_forwarding_off(&[], 0)
+            supervise::enforce_kernel_forwarding_off(&[], &[], 0)
         }
         Role::Witness => GuardStatus::default(),
     };
@@ -122,6 +124,7 @@ fn run_node(config_path: &Path, build_router: ControlRouterFn) -> Result<(), Com
     )?;
     let result = control.block_on(run_daemon(
         config,
+        is_first_start,
         guards,
         socket,
         build_router,
@@ -145,13 +148,23 @@ pub fn find_startup_errors(config: &Config) -> Vec<String> {
             .map_err(|e| CommandFailure::error(format!("cannot start as a cluster member: {e}")))
             .and_then(|identity| identity.map_or(Ok(()), |identity| check_member_role(config, identity.role)))
     } else if config.policy.is_some() {
-        let policy_store: PolicyStore = PolicyStore::new(config.policy.clone());
+        let policy_store: PolicyStore = PolicyStore::open(config, is_first_start(directory));
         policy_store.load_and_activate(|_, _| Ok(())).map(drop).map_err(policy_load_failure)
     } else {
         Ok(())
     };
     let failures: [Option<CommandFailure>; 2] = [find_read_only_group(config).err(), role_or_policy.err()];
     failures.into_iter().flatten().map(|failure| failure.message).collect()
+}
+
+/// Returns true if the state directory is empty and writable, or is missing and can be created. Changes nothing.
+fn is_first_start(state_directory: &Path) -> bool {
+    let is_empty: bool = match std::fs::read_dir(state_directory) {
+        Ok(mut entries) => entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found")),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    };
+    let existing: &Path = state_directory.ancestors().find(|it| it.exists()).unwrap_or(Path::new("."));
+    is_empty && accessat(CWD, existing, Access::WRITE_OK | Access::EXEC_OK, AtFlags::EACCESS).is_ok()
 }
 
 /// Checks that the configured role is the one with which this member joined its cluster.
@@ -241,6 +254,13 @@ async fn open_cluster_or_load_policy(
     Ok((None, Some(active_policy)))
 }
 
+/// Returns the hashes of the policy revisions whose text this member has stored, oldest first.
+fn stored_revision_hashes(cluster: &LocalClusterMember) -> Vec<[u8; 32]> {
+    let state = cluster.subscribe_state().borrow().clone();
+    let enforced: Option<[u8; 32]> = cluster.subscribe_policy().borrow().as_ref().map(|it| it.text_sha256);
+    state.policy.iter().filter(|it| it.text.is_some()).map(|it| it.sha256).chain(enforced).collect()
+}
+
 /// Returns the incarnation number for this start, which lets peers detect a restart. A member's number never
 /// repeats. A standalone node has no peers and simply uses the clock.
 async fn next_incarnation(config: &Config, is_member: bool) -> Result<u32, CommandFailure> {
@@ -267,6 +287,7 @@ async fn next_incarnation(config: &Config, is_member: bool) -> Result<u32, Comma
 
 async fn run_daemon(
     config: Config,
+    is_first_start: bool,
     fail_closed_guard_status: GuardStatus,
     mut socket: ControlSocket,
     build_router: ControlRouterFn,
@@ -275,8 +296,15 @@ async fn run_daemon(
 ) -> Result<(), CommandFailure> {
     let mut signals = SignalHandlers::new()?;
     let mut tasks = JoinSet::new();
-    let (node, xdp, incarnation) =
-        start_node(config, fail_closed_guard_status, network_runtime, gateway_runtime, &mut tasks).await?;
+    let (node, xdp, incarnation) = start_node(
+        config,
+        is_first_start,
+        fail_closed_guard_status,
+        network_runtime,
+        gateway_runtime,
+        &mut tasks,
+    )
+    .await?;
     let (stop, stopping) = watch::channel(false);
     let mut servers: JoinSet<()> = start_servers(&node, &mut socket, build_router, stopping)?;
     let (withdraw_tx, withdraw_rx) = watch::channel(false);
@@ -319,12 +347,13 @@ async fn run_daemon(
 /// Opens the saved state, and starts the workers and the node's tasks. Also returns the incarnation of this run.
 async fn start_node(
     mut config: Config,
+    is_first_start: bool,
     fail_closed_guard_status: GuardStatus,
     network_runtime: Handle,
     gateway_runtime: Handle,
     tasks: &mut JoinSet<()>,
 ) -> Result<(Arc<Node>, Option<Arc<XdpWorkers>>, u32), CommandFailure> {
-    let policy_store = Arc::new(PolicyStore::new(config.policy.clone()));
+    let policy_store = Arc::new(PolicyStore::open(&config, is_first_start));
     let impairments = Arc::<SharedImpairment>::default();
     let listen_addresses = config.cluster.listen_addresses.clone();
     let member_starter = MemberStarter::new(
@@ -333,6 +362,8 @@ async fn start_node(
     );
     let (member_cluster, active_policy) =
         open_cluster_or_load_policy(&mut config, &member_starter, &policy_store).await?;
+    let stored_revisions: Vec<[u8; 32]> = member_cluster.iter().flat_map(stored_revision_hashes).collect();
+    policy_store.finish_start(&config.cluster.state_directory, &stored_revisions);
     let incarnation = next_incarnation(&config, member_cluster.is_some()).await?;
     // A standalone node restores its sessions before the workers start. A member must first hear from its peers.
     let (saved_sessions, member_sessions) = match member_cluster.is_some() && config.role == Role::Node {
@@ -345,6 +376,7 @@ async fn start_node(
     let params: NodeAssemblyInputs = NodeAssemblyInputs {
         config,
         incarnation,
+        is_first_start,
         policy_store,
         active_policy,
         schedule_clock: Arc::new(ScheduleClock::new(member_cluster.is_some())),
@@ -540,5 +572,22 @@ async fn reload_policy(node: &Node) {
             }
         }
         tracing::error!("{error}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_first_start;
+
+    /// Fails if a node with state counts as new, or if a new file system or a missing directory counts as state.
+    #[test]
+    fn first_start_needs_empty_state_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, missing) = (directory.path(), directory.path().join("a/b"));
+        assert!(is_first_start(&missing) && !path.join("a").exists());
+        std::fs::create_dir(path.join("lost+found")).unwrap();
+        assert!(is_first_start(path));
+        std::fs::write(path.join("journal"), "").unwrap();
+        assert!(!is_first_start(path) && !is_first_start(&path.join("journal/state")));
     }
 }

@@ -15,10 +15,11 @@ crate::table_keys! {
         /// Comment on the zone.
         "description": Text("text"), Optional;
         /// The [services on the firewall nodes themselves](../operating/security.md#restrict-access-to-the-nodes), such as SSH, that hosts
-        /// in this zone may reach. `[]` permits no services, and the limit is 256. VPN peers and clients
+        /// in this zone may reach. `[]` permits no services, `["any"]` permits all, and the limit is 256.
+        /// Required, except in the zone `tunnel` and in the zones of WireGuard peers. VPN peers and clients
         /// reach no service unless it is listed.
         "services": List(&AnyOf(&[Text("service name"), Table(&SERVICE_KEYS)])),
-            Implied("all services are reachable"), format 4;
+            Implied("`[]` where the key is not required"), format 4;
         /// Limit for the flows that come from this zone, unless their rule sets `limit`.
         "limit": Text(r#"name of a `[[limit]]`, or `"none"`"#), Literal(r#""none""#), format 7;
         /// If `true`, a new transit flow from this zone is dropped unless the [route back to its

@@ -19,6 +19,7 @@ use super::cluster::{read_state_with_freshness_flag, require_cluster};
 use super::http::error::{ApiError, ApiResult};
 use crate::core::display::{member_name, to_hex};
 use crate::node::Node;
+use crate::policy::PolicyOrigin;
 use crate::report::effective_settings;
 use apply::validate_confirm_timeout;
 use std::sync::Arc;
@@ -182,14 +183,15 @@ async fn load_revision(node: &Node, number: u32) -> Result<(Arc<ClusterState>, A
 async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<PolicyDetails, ApiError> {
     let (state, text) = load_revision(node, number).await?;
     let (diagnostics, file) = run_blocking(|| check_committed_policy(&format!("revision {number}"), &text));
-    let file = file.ok_or_else(|| {
+    let mut file = file.ok_or_else(|| {
         ApiError::usage(format!("revision {number} is not a valid policy in this release of Tidegate"))
             .with_diagnostics(diagnostics)
     })?;
-    let sha256 = state.policy.get(number).map_or(String::new(), |r| to_hex(&r.sha256));
+    let sha256: [u8; 32] = state.policy.get(number).map_or([0; 32], |r| r.sha256);
+    run_blocking(|| node.core.policy.resolve_omitted_services(&mut file, &sha256, PolicyOrigin::Cluster));
     Ok(PolicyDetails {
         revision: number,
-        sha256,
+        sha256: to_hex(&sha256),
         loaded_from: format!("cluster {}", state.name),
         loaded_at: None,
         default_deny_hits: None,

@@ -18,7 +18,7 @@ use crate::control::cluster::{
 use crate::control::http::error::{ApiError, ApiResult};
 use crate::core::display::to_hex;
 use crate::node::Node;
-use crate::policy::sha256;
+use crate::policy::{PolicyOrigin, sha256};
 use crate::services::connections;
 use change::{diff_if_small, prepare_policy_for_proposal, unconfirmed_revision_warning};
 use interface_check::check_node_interfaces;
@@ -31,7 +31,7 @@ use tidegate_api::{
     ApplyRequest, ConfirmRequest, NodeEnforcement, PolicyChangeResponse, PortList, RollbackRequest,
     UnansweredNode,
 };
-use tidegate_config::policy::{check_at_current_time, diff};
+use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_stored_policy, diff};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::origin::without_origin_headers;
 use tidegate_policy::restore::INTERIM_POLICY_HEADER;
@@ -64,14 +64,23 @@ pub(in crate::control) fn validate_confirm_timeout(
     }
 }
 
+fn check_policy(name: &str, text: &str, allow_missing_services: bool) -> CheckedPolicy {
+    let check = if allow_missing_services { check_stored_policy } else { check_at_current_time };
+    run_blocking(|| check(name, text))
+}
+
 /// Validates a policy for use in a cluster. Returns the warnings and the parsed policy, or an error with all
 /// diagnostics.
-fn validate_policy(name: &str, text: &str) -> Result<(Vec<Diagnostic>, PolicyFile), ApiError> {
+fn validate_policy(
+    name: &str,
+    text: &str,
+    allow_missing_services: bool,
+) -> Result<(Vec<Diagnostic>, PolicyFile), ApiError> {
     let bytes = text.len();
     if bytes > PolicyLog::POLICY_BYTES_MAX {
         return Err(ProposalRefusal::PolicyTooLarge { bytes, limit: PolicyLog::POLICY_BYTES_MAX }.into());
     }
-    let (diagnostics, file) = run_blocking(|| check_at_current_time(name, text));
+    let (diagnostics, file) = check_policy(name, text, allow_missing_services);
     let Some(file) = file else {
         let errors = diagnostics.iter().filter(|d| d.severity == Severity::Error).count();
         let message =
@@ -207,6 +216,7 @@ pub(in crate::control) async fn apply(
         confirm_within_ms,
         allow_lockout: yes,
         comment,
+        allow_missing_services,
     } = request;
     let cluster = require_cluster(&node)?;
     comment.iter().try_for_each(|comment| validate_comment(&cluster, comment))?;
@@ -214,7 +224,10 @@ pub(in crate::control) async fn apply(
         cluster.check_may_propose()?;
     }
     let text: Arc<str> = text.into();
-    let (mut warnings, new_policy) = validate_policy(&file, &text)?;
+    let (mut warnings, mut new_policy) = validate_policy(&file, &text, allow_missing_services)?;
+    run_blocking(|| {
+        node.core.policy.resolve_omitted_services(&mut new_policy, &sha256(&text), PolicyOrigin::Cluster)
+    });
     let confirm_timeout = validate_confirm_timeout(confirm_within_ms)?;
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_against_nodes(&node, &file, &text, &new_policy, yes).await?);
@@ -274,13 +287,17 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
         comment: _,
         confirm_within_ms,
         allow_lockout: yes,
+        allow_missing_services,
     } = request;
     validate_confirm_timeout(confirm_within_ms)?;
-    let (mut diagnostics, new_policy) = run_blocking(|| check_at_current_time(&file, &text));
-    let Some(new_policy) = new_policy else {
+    let (mut diagnostics, new_policy) = check_policy(&file, &text, allow_missing_services);
+    let Some(mut new_policy) = new_policy else {
         return Err(ApiError::usage(format!("{file}: the policy has errors; nothing was changed"))
             .with_diagnostics(diagnostics));
     };
+    run_blocking(|| {
+        node.core.policy.resolve_omitted_services(&mut new_policy, &sha256(&text), PolicyOrigin::File)
+    });
     let active = node.core.policy.active_policy();
     let active = active.as_ref().map(|it| (it.policy.revision(), &**it.policy.source_text()));
     check_base_revision(active.map_or(0, |(number, _)| number), expected_base)?;
@@ -339,7 +356,10 @@ pub(in crate::control) async fn rollback(
     }
     // An old revision may be invalid in this release, so validate it again.
     let (name, decrypted) = (format!("revision {revision}"), decrypt_policy_secrets(&cluster, &text));
-    let (mut warnings, new_policy) = validate_policy(&name, &decrypted)?;
+    let (mut warnings, mut new_policy) = validate_policy(&name, &decrypted, true)?;
+    run_blocking(|| {
+        node.core.policy.resolve_omitted_services(&mut new_policy, &sha256(&text), PolicyOrigin::Cluster)
+    });
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_against_nodes(&node, &name, &decrypted, &new_policy, yes).await?);
     let command = Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout };
