@@ -107,6 +107,10 @@ drop_reasons! {
     /// The packet is for one of this node's own addresses, but reached the dataplane instead of the kernel.
     ForThisNode = "for_this_node"
         => "These drops are expected briefly after an address is added to the node.",
+    /// The packet is for an address on another node's firewall interface, and the `services` of the sender's zone
+    /// do not permit it.
+    PeerService = "peer_service"
+        => "Add the service to [that zone](../operating/security.md#restrict-access-to-the-nodes).",
     /// The packet is for a virtual address, but either the address is active on another node or the packet is
     /// neither a ping nor for a virtual service. These drops are usually harmless.
     VirtualAddress = "virtual_address"

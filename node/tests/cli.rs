@@ -4,6 +4,8 @@
 
 #[path = "cli/apply_policy.rs"]
 mod apply_policy;
+#[path = "cli/escaping.rs"]
+mod escaping;
 #[path = "cli/events.rs"]
 mod events;
 #[path = "cli/import.rs"]
@@ -50,7 +52,8 @@ fn write_temp_file(name: &str, content: &str) -> (TempDir, PathBuf) {
     (dir, path)
 }
 
-const MINIMAL_POLICY: &str = "[[zone]]\nname = \"a\"\n[[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"a\"\nsource = \"any\"\n\
+const MINIMAL_POLICY: &str = "[[zone]]\nname = \"a\"\nservices = ['any']\n\
+                      [[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"a\"\nsource = \"any\"\n\
                       destination = \"any\"\napplication = \"any\"\naction = \"permit\"\n";
 
 #[test]
@@ -168,7 +171,7 @@ fn policy_check_prints_all_findings_offline() {
     assert_eq!(output.status.code(), Some(2));
     let out = utf8_lossy(&output.stdout);
     let name = bad.display();
-    assert!(out.contains(&format!("{name}:6:")) && out.contains(&format!("{name}:10:")), "{out}");
+    assert!(out.contains(&format!("{name}:7:")) && out.contains(&format!("{name}:11:")), "{out}");
     let json = run_tidegate(&["policy", "check", bad.to_str().unwrap(), "-o", "json"]);
     assert_eq!(json.status.code(), Some(2));
     let value: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();

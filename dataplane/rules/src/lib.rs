@@ -41,6 +41,7 @@ mod referenced;
 mod replication;
 mod schedule;
 mod search;
+mod service_list;
 mod services;
 mod source_nat;
 mod tcp;
@@ -95,6 +96,7 @@ pub use schedule::{
     RuleTiming, SCHEDULES_MAX, SCHEDULES_PER_RULE_MAX, SECONDS_PER_DAY, Schedule, ScheduleTime,
     WeeklyWindows, find_time_zone,
 };
+pub use service_list::{HostService, NodePorts, ServiceList, ServicePorts};
 pub use services::{AllowedPorts, LocalConnection, NODE_SERVICES, NodeService, NodeServicePorts};
 pub use source_nat::{NAT_POOL_ADDRESSES_MAX, NAT_RULES_PER_KIND_MAX, NatPool, SourceNat, SourceNatAddress};
 pub use tcp::{TcpPolicy, TimeWait};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// An inclusive range of ports, with `first <= last`.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct PortRange {
     pub first: u16,
     pub last: u16,
@@ -36,7 +36,7 @@ impl fmt::Display for PortRange {
 }
 
 /// One protocol and port combination of an application.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize, serde::Deserialize)]
 pub struct ApplicationTerm {
     /// IP protocol number.
     pub protocol: u8,

@@ -1,8 +1,8 @@
 //! A zone's `services` setting: the services on the node itself that hosts in the zone may reach.
 
-use crate::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, proto};
+use crate::addr::proto;
 use crate::model::PolicyFile;
-use crate::objects::{AddressRef, ApplicationTerm, PortRange, ServiceRef, Zone, ZoneService};
+use crate::objects::{AddressRef, ApplicationTerm, PortRange, ServiceRef};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -138,62 +138,4 @@ pub enum AllowedPorts<'a> {
     Cluster,
     /// The node's configured metrics port.
     Metrics,
-}
-
-/// The sources in a zone that may ping virtual addresses. Pings to the node's own addresses are left to the
-/// kernel.
-///
-/// The families are stored separately, because an IPv6 prefix may cover the v4-mapped addresses.
-#[derive(Debug)]
-pub(crate) struct PingSources {
-    v4: AddressRanges,
-    v6: AddressRanges,
-}
-
-/// Sorted, disjoint and inclusive address ranges.
-type AddressRanges = Box<[(Addr, Addr)]>;
-
-impl PingSources {
-    /// Returns the permitted sources of a zone, or `None` if the zone has no `services` list and permits all.
-    pub(crate) fn from_zone(file: &PolicyFile, zone: &Zone) -> Option<PingSources> {
-        let services = zone.permitted_host_services.as_ref()?;
-        let [v4, v6] =
-            [proto::ICMP, proto::ICMPV6].map(|protocol| ping_source_ranges(file, services, protocol));
-        Some(PingSources { v4, v6 })
-    }
-
-    pub(crate) fn contains(&self, source: Addr) -> bool {
-        let ranges = if source.is_v4() { &self.v4 } else { &self.v6 };
-        let before = ranges.partition_point(|(first, _)| *first <= source);
-        before > 0 && source <= ranges[before - 1].1
-    }
-}
-
-fn ping_source_ranges(file: &PolicyFile, services: &[ZoneService], protocol: u8) -> AddressRanges {
-    let is_ping = |term: &ApplicationTerm| term.matches(protocol, 0, ICMP_ECHO_PSEUDO_PORT);
-    let pings = services.iter().filter(|service| match file.service_ports(service.service_ref) {
-        None => true,
-        Some(AllowedPorts::Fixed(terms)) => terms.iter().any(is_ping),
-        Some(AllowedPorts::Cluster | AllowedPorts::Metrics) => false,
-    });
-    let mut ranges = Vec::new();
-    for address in pings.flat_map(|service| &service.permitted_sources) {
-        let Some(prefixes) = file.address_prefixes(address) else {
-            return [(Addr(0), Addr(u128::MAX))].into();
-        };
-        let family_prefixes =
-            prefixes.iter().filter(|prefix| prefix.addr().is_ipv4() == (protocol == proto::ICMP));
-        ranges.extend(
-            family_prefixes.map(|prefix| (Addr::from(prefix.network()), Addr::from(prefix.broadcast()))),
-        );
-    }
-    ranges.sort_unstable();
-    let mut merged: Vec<(Addr, Addr)> = Vec::with_capacity(ranges.len());
-    for (first, last) in ranges {
-        match merged.last_mut() {
-            Some(previous) if first <= previous.1 => previous.1 = previous.1.max(last),
-            _ => merged.push((first, last)),
-        }
-    }
-    merged.into()
 }

@@ -74,6 +74,7 @@ pub use state::borrowers::{Inspector, ReplicaReader};
 pub use state::counters::{EngineCounters, QueuedPacketCounters};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
+pub use state::peer_access::PeerAccess;
 pub use state::session_events::{SessionEvent, SessionEventKind};
 pub use state::{AckWatermarks, ShardState};
 

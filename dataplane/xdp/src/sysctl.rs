@@ -86,6 +86,9 @@ const IPV6_FORWARDING_OFF: (&str, &str, &str) = ("ipv6", "forwarding", "0");
 /// For each firewall interface: enables the Router flag in neighbour advertisements.
 const IPV6_ROUTER_FLAG_ON: (&str, &str, &str) = ("ipv6", "forwarding", "1");
 
+/// For `all`, `default` and each firewall interface that does not ask for router advertisements.
+const ACCEPT_RA_OFF: (&str, &str, &str) = ("ipv6", "accept_ra", "0");
+
 /// Settings for `all`, `default` and each firewall interface.
 const INTERFACE_SYSCTLS: &[(&str, &str, &str)] = &[
     ("ipv4", "forwarding", "0"),
@@ -94,19 +97,26 @@ const INTERFACE_SYSCTLS: &[(&str, &str, &str)] = &[
     ("ipv4", "send_redirects", "0"),
     ("ipv4", "accept_source_route", "0"),
     ("ipv6", "force_forwarding", "0"),
-    ("ipv6", "accept_ra", "0"),
     ("ipv6", "accept_redirects", "0"),
     ("ipv6", "accept_source_route", "0"),
 ];
 
 /// Checks and corrects the settings of this network namespace for the named interfaces. A setting that does
 /// not exist is ignored, for example if IPv6 is disabled or an interface has just been deleted.
-pub fn enforce_sysctls<'a>(ports: impl IntoIterator<Item = &'a str>) -> SysctlReport {
-    enforce_sysctls_under_root(Path::new("/proc/sys/net"), ports)
+/// The interfaces in `accepting_ra` may act on router advertisements.
+pub fn enforce_sysctls<'a>(
+    ports: impl IntoIterator<Item = &'a str>,
+    accepting_ra: &[String],
+) -> SysctlReport {
+    enforce_sysctls_under_root(Path::new("/proc/sys/net"), ports, accepting_ra)
 }
 
 /// Like [`enforce_sysctls`], but uses `root` instead of /proc/sys/net.
-pub fn enforce_sysctls_under_root<'a>(root: &Path, ports: impl IntoIterator<Item = &'a str>) -> SysctlReport {
+pub fn enforce_sysctls_under_root<'a>(
+    root: &Path,
+    ports: impl IntoIterator<Item = &'a str>,
+    accepting_ra: &[String],
+) -> SysctlReport {
     let mut report = SysctlReport::default();
     for (name, required) in GLOBAL_SYSCTLS {
         enforce_setting(root, Path::new(name), required, &mut report);
@@ -115,7 +125,7 @@ pub fn enforce_sysctls_under_root<'a>(root: &Path, ports: impl IntoIterator<Item
         enforce_for_interface(
             root,
             interface,
-            INTERFACE_SYSCTLS.iter().chain([&IPV6_FORWARDING_OFF]),
+            INTERFACE_SYSCTLS.iter().chain([&IPV6_FORWARDING_OFF, &ACCEPT_RA_OFF]),
             &mut report,
         );
     }
@@ -124,6 +134,13 @@ pub fn enforce_sysctls_under_root<'a>(root: &Path, ports: impl IntoIterator<Item
         ports.into_iter().filter(|p| !p.is_empty() && !p.contains('/') && *p != "..").collect();
     for port in &ports {
         enforce_for_interface(root, port, INTERFACE_SYSCTLS, &mut report);
+        let accept_ra = root.join("ipv6/conf").join(port).join("accept_ra");
+        if !accepting_ra.iter().any(|name| name == port) {
+            enforce_for_interface(root, port, [&ACCEPT_RA_OFF], &mut report);
+        } else if std::fs::read_to_string(&accept_ra).is_ok_and(|value| value.trim() == "1") {
+            // With the Router flag, the kernel needs 2. A network manager that reads advertisements itself sets 0.
+            drop(std::fs::write(accept_ra, "2"));
+        }
     }
     if report.is_enforced() {
         // The Router flag is not part of the fail-closed guard, so it appears in neither `corrected_settings` nor
@@ -237,7 +254,7 @@ mod tests {
     #[test]
     fn wrong_settings_are_fixed_and_reported() {
         let root = create_sysctl_tree("1");
-        let report = enforce_sysctls_under_root(root.path(), ["eth0.5", "gone"]);
+        let report = enforce_sysctls_under_root(root.path(), ["eth0.5", "gone"], &[]);
         assert!(report.is_enforced());
         // Every setting is corrected except the interface's `ipv6.forwarding`, which must be 1.
         assert_eq!(report.corrected_settings.len(), 1 + 3 * 10 - 1);
@@ -254,7 +271,7 @@ mod tests {
             (read_value("eth0.5/forwarding").trim(), read_value("eth0.5/force_forwarding").trim()),
             ("1", "0")
         );
-        let second_report = enforce_sysctls_under_root(root.path(), ["eth0.5"]);
+        let second_report = enforce_sysctls_under_root(root.path(), ["eth0.5"], &[]);
         assert!(
             second_report.is_enforced()
                 && second_report.corrected_settings.is_empty()
@@ -269,7 +286,7 @@ mod tests {
         let stuck = root.path().join("ipv4/conf/all/send_redirects");
         std::fs::remove_file(&stuck).unwrap();
         std::fs::create_dir(stuck).unwrap();
-        let report = enforce_sysctls_under_root(root.path(), ["eth0.5", "../../etc"]);
+        let report = enforce_sysctls_under_root(root.path(), ["eth0.5", "../../etc"], &[]);
         assert!(!report.is_enforced());
         assert!(report.unfixable_settings[0].to_string().contains("net.ipv4.conf.all.send_redirects"));
         // Fails if the Router flag is enabled while the fail-closed guard is incomplete.

@@ -1,5 +1,5 @@
 //! Implements `port release`, which detaches the program from interfaces and removes them from the nftables
-//! forward chain. If no interface is named, it removes the whole nftables table, the copy of its rules that is
+//! rules. If no interface is named, it removes the whole nftables table, the copy of its rules that is
 //! restored at boot, and the unreachable routes for tunnel prefixes. The command refuses to run if it can
 //! connect to the daemon's control socket.
 
@@ -10,7 +10,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
-use tidegate_config::{CONTROL_SOCKET_DEFAULT, NFT_INTERFACE_SET, SAVED_SERVICES_FILE};
+use tidegate_config::{
+    CONTROL_SOCKET_DEFAULT, NFT_INTERFACE_SET, NFT_RELEASED_SET, PORT_MEMORY_FILE_NAME, SAVED_SERVICES_FILE,
+    is_valid_nft_interface_name,
+};
 use tidegate_netlink::UnreachableRoutes;
 use tidegate_util::files::{remove_durably, write_durably};
 use tidegate_xdp::port::{InterfaceInfo, PortSelector};
@@ -49,6 +52,7 @@ pub(super) fn run(
     let saved_rules: Option<&Path> = (!is_lab_node(control_socket)).then_some(Path::new(SAVED_SERVICES_FILE));
     if interfaces.is_empty() {
         if !keep_rules {
+            saved_rules.map_or(Ok(()), |file| forget_ports(file, None))?;
             saved_rules.map_or(Ok(()), delete_saved_rules)?;
             run_nft("delete table inet tidegate");
         }
@@ -72,8 +76,9 @@ pub(super) fn run(
         ReleaseOutput { released_interfaces: Vec::new(), interfaces_without_program: Vec::new() };
     for port in ports {
         let was_attached = program::detach(&port).map_err(port_error)?;
-        if !keep_rules {
-            let commands: String = allow_forwarding_commands(&port.name);
+        if !keep_rules && is_valid_nft_interface_name(&port.name) {
+            let commands: String = release_commands(&port.name);
+            saved_rules.map_or(Ok(()), |file| forget_ports(file, Some(&port.name)))?;
             saved_rules.map_or(Ok(()), |file| append_to_saved_rules(file, &commands))?;
             run_nft(&commands);
         }
@@ -110,10 +115,32 @@ fn run_nft(commands: &str) {
     let _ = Command::new("nft").arg(commands).stderr(Stdio::null()).status();
 }
 
-/// Returns `nft` commands that take an interface out of the forward chain, whether or not it is in it.
-fn allow_forwarding_commands(interface: &str) -> String {
+/// Returns `nft` commands that take an interface out of the rules, whether or not it is in them.
+fn release_commands(interface: &str) -> String {
     let element: String = format!("element inet tidegate {NFT_INTERFACE_SET} {{ \"{interface}\" }}");
-    format!("add {element}; delete {element}\n")
+    format!(
+        "add {element}; delete {element}; add set inet tidegate {NFT_RELEASED_SET} {{ type ifname; }}; \
+         add element inet tidegate {NFT_RELEASED_SET} {{ \"{interface}\" }}\n"
+    )
+}
+
+/// Deletes what the daemon remembers about the port on `interface`, or about all ports. The file itself stays, because
+/// its absence tells the daemon that the node has been upgraded.
+fn forget_ports(saved_rules: &Path, interface: Option<&str>) -> Result<(), CommandFailure> {
+    let file = saved_rules.with_file_name(PORT_MEMORY_FILE_NAME);
+    let edit = |bytes: Vec<u8>| {
+        let memory: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
+        let mut ports = memory["ports"].as_object().cloned().unwrap_or_default();
+        ports.retain(|_, port| interface.is_some_and(|name| port["interface"]["name"] != name));
+        write_durably(&file, serde_json::json!({ "ports": ports }).to_string().as_bytes(), 0o600)
+    };
+    match std::fs::read(&file).and_then(edit) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(CommandFailure::error(format!(
+            "cannot update {}: {error}\n  help: run the command again, as root",
+            file.display()
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Appends `commands` to the saved rules, if those exist and have a forward chain.
@@ -174,11 +201,25 @@ mod tests {
         assert!(delete_saved_rules(dir.path()).is_err());
     }
 
+    #[test]
+    fn released_ports_are_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let (rules, file) = (dir.path().join("services.nft"), dir.path().join(PORT_MEMORY_FILE_NAME));
+        std::fs::write(&file, r#"{"ports":{"a":{"interface":{"name":"eth0"}},"b":{"interface":null}}}"#)
+            .unwrap();
+        for (interface, expected) in
+            [(Some("eth0"), r#"{"ports":{"b":{"interface":null}}}"#), (None, r#"{"ports":{}}"#)]
+        {
+            forget_ports(&rules, interface).unwrap();
+            assert_eq!(std::fs::read_to_string(&file).unwrap(), expected);
+        }
+    }
+
     /// Fails if a reboot undoes a release, or if the rules of an older release get a command that they cannot load.
     #[test]
     fn release_is_saved_with_the_forward_chain() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, commands) = (dir.path().join("services.nft"), allow_forwarding_commands("eth1"));
+        let (file, commands) = (dir.path().join("services.nft"), release_commands("eth1"));
         append_to_saved_rules(&file, &commands).unwrap();
         assert!(!file.exists());
         for (rules, appended) in [("chain input", ""), (NFT_INTERFACE_SET, &commands)] {

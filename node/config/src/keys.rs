@@ -281,6 +281,9 @@ tidegate_policy::table_keys! {
         /// stays closed while native XDP is refused or unsafe, except for a veth on a
         /// [hardened kernel](../operating/interfaces.md#native-xdp-on-a-veth).
         "hook": Keywords(&["auto", "xdp", "tc"]), Literal(r#""auto""#);
+        /// If `true`, IPv6 [router advertisements](../operating/security.md#router-advertisements) reach the node, so
+        /// any host on this network can change its routes.
+        "accept_ra": Boolean, Literal("false");
     }
 
     /// `[ready]` makes the daemon maintain a *ready file*. The daemon removes the file whenever the node is

@@ -59,6 +59,10 @@ pub const JOURNAL_FILE_NAMES: [[&str; 2]; 2] =
 pub const SAVED_SERVICES_FILE: &str = "/var/lib/tidegate/services.nft";
 /// The nftables set of the interfaces to and from which the kernel must not forward.
 pub const NFT_INTERFACE_SET: &str = "firewall_interfaces";
+/// The nftables set of the released interfaces, to which `services` no longer apply.
+pub const NFT_RELEASED_SET: &str = "released_interfaces";
+/// The file in the state directory that holds each port's last confirmed `services`.
+pub const PORT_MEMORY_FILE_NAME: &str = "services.json";
 /// Default UDP port for traffic between members.
 pub const CLUSTER_PORT_DEFAULT: u16 = 7400;
 /// Maximum number of addresses per member.
@@ -168,6 +172,13 @@ pub struct PortConfig {
     /// offload.
     pub partial_checksums: PartialChecksumsConfig,
     pub hook: HookConfig,
+    /// Whether router advertisements reach the node, or `None` if the key is absent.
+    pub accept_ra: Option<bool>,
+}
+
+/// Returns true if nftables can match this interface name. Its syntax cannot escape a quote, and a final `*` is a wildcard.
+pub fn is_valid_nft_interface_name(name: &str) -> bool {
+    !name.contains(|c: char| c == '"' || c.is_control()) && !name.ends_with('*')
 }
 
 /// The `hook` setting of an interface.

@@ -72,6 +72,7 @@ pub(crate) fn down_cause(
         forwarding.ports.iter().find(|port| port.id == id).and_then(|port| port.link.as_ref());
     match link {
         None => PortDownCause::NoInterface,
+        Some(link) if link.master.is_some() => PortDownCause::NoInterface,
         Some(link) if !link.admin_up => PortDownCause::AdminDown,
         Some(_) if runtimes.get(&id).is_some_and(|runtime| runtime.has_open_failed) => {
             PortDownCause::OpenFailed

@@ -70,6 +70,13 @@ pub enum Condition {
     XdpProgramMissing,
     /// The zones' `services` are not enforced.
     ServicesNotEnforced(String),
+    /// A zone has no `services` key, which only a policy from an earlier release may omit.
+    ServicesMissing(String),
+    /// A port accepts [router advertisements](../operating/security.md#router-advertisements) only because it used them
+    /// before an upgrade.
+    AcceptRaUnset {
+        port: String,
+    },
     /// The rules for `services` could not be saved for the next boot.
     ServicesNotSaved(String),
     /// Packets are dropped because a kernel IPsec policy covers them.
@@ -440,6 +447,19 @@ impl Condition {
             Self::ServicesNotEnforced(text) => {
                 reported("services_not_enforced", Critical, Nothing, text, "check that `nft` works")
             }
+            Self::ServicesMissing(text) => {
+                reported("services_missing", Warning, Nothing, text, "add the key to the policy")
+            }
+            Self::AcceptRaUnset { port } => own(
+                "accept_ra_unset",
+                Warning,
+                Nothing,
+                &format!(
+                    "port {port} accepts router advertisements as it did before the upgrade, so its hosts can change \
+                     this node's routes"
+                ),
+                "set `accept_ra` to true or false in its [[port]], and restart the daemon",
+            ),
             Self::ServicesNotSaved(text) => {
                 reported("services_not_saved", Warning, Nothing, text, "check the disk")
             }
@@ -554,7 +574,8 @@ impl Condition {
                      because a disk was reverted to a snapshot. First run `tidegate policy backup FILE` on each node. \
                      Then stop the daemon of the member whose state is to go, once another node forwards the traffic. On \
                      a node that stays, run `tidegate cluster remove`, or `tidegate cluster recover --force` if it has \
-                     no quorum. Then move the stopped member's cluster directory aside, and join it again"
+                     no quorum. Then move the stopped member's cluster directory aside, copy its `services*` files \
+                     into a new one, and join it again"
                 ),
                 "rejoin one of them",
             ),

@@ -58,6 +58,11 @@ pub struct NodeReadiness {
     /// The node's own addresses. Releases up to 0.6.0 do not send this.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
+    /// Those of its addresses that are on firewall interfaces.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub port_addresses: Vec<IpAddr>,
+    #[serde(default)]
+    pub service_ports: tidegate_rules::NodePorts,
     /// The zones with a session's host to which the node has no route. Releases up to 0.6.0 do not send this.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub zones_with_unroutable_hosts: BTreeSet<String>,

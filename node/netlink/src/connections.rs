@@ -118,7 +118,7 @@ impl NetlinkConnections {
     /// Dumps the links, addresses and multicast routes.
     pub(super) async fn read_interfaces(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
         let links: Vec<_> = self.dump_handle.link().get().execute().try_collect().await?;
-        kernel.links_by_ifindex = links.iter().map(|it| (it.header.index, parse::parse_link(it))).collect();
+        kernel.links_by_ifindex = parse::parse_links(&links);
         kernel.bond_members =
             links.iter().filter_map(|it| Some((it.header.index, parse::parse_bond_member(it)?))).collect();
         kernel.dead_links = kernel

@@ -231,11 +231,23 @@ fn select_interfaces(
             {
                 found = Err(format!("{} is already used by port \"{other}\"", link.name));
             }
+            if let Ok(link) = &found
+                && !tidegate_config::is_valid_nft_interface_name(&link.name)
+            {
+                found = Err(format!(
+                    "nftables cannot match the interface name {:?}; rename the interface",
+                    link.name
+                ));
+            }
             if let Ok(link) = &found {
                 used_ifindexes.insert(link.ifindex, binding.config.name.clone());
             }
             let (link, no_link_reason) = match found {
-                Ok(link) => (Some(link.clone()), None),
+                // The master takes the kernel's packets, so neighbours no longer resolve on this interface.
+                Ok(link) => (
+                    Some(KernelLink { oper_up: link.oper_up && link.master.is_none(), ..link.clone() }),
+                    None,
+                ),
                 Err(problem) => (None, Some(problem)),
             };
             // Frames with a partial checksum are recognised by its value, so `auto` does not depend on the

@@ -17,6 +17,7 @@ fn ethernet_link(ifindex: u32, name: &str) -> KernelLink {
         carrier_changes: 0,
         is_vlan: false,
         in_vrf: false,
+        master: None,
         alternative_names: Vec::new(),
     }
 }
@@ -49,6 +50,7 @@ fn port_binding(id: u8, selector: InterfaceSelector) -> PortZoneBinding {
         selector,
         partial_checksums: PartialChecksumsConfig::Auto,
         hook: Default::default(),
+        accept_ra: None,
     };
     PortZoneBinding { id: PortId(id), config, zone: Some(ZoneId(0)) }
 }

@@ -60,7 +60,15 @@ pub struct KernelLink {
     pub carrier_changes: u32,
     pub is_vlan: bool,
     pub in_vrf: bool,
+    /// The bridge or bond that receives this interface's packets.
+    pub master: Option<MasterLink>,
     pub alternative_names: Vec<String>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MasterLink {
+    pub ifindex: u32,
+    pub name: String,
 }
 
 /// The state of a bond member. A change to this state does not have to change the bond's own link.

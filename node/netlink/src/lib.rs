@@ -18,6 +18,7 @@ pub mod conntrack;
 mod derive;
 mod dump_gaps;
 mod error;
+mod interfaces;
 mod kernel;
 mod kernel_route;
 mod mirror;
@@ -46,7 +47,8 @@ mod uplink_routes;
 mod xfrm;
 
 pub use derive::{ForwardingState, PortState, PortZoneBinding, build_snapshot};
-pub use kernel::{KernelBondMember, KernelLink};
+pub use interfaces::{read_autoconfigured_interfaces, read_interfaces};
+pub use kernel::{KernelBondMember, KernelLink, MasterLink};
 pub use mirror::{KernelMirror, MirrorHandle, MirrorStatus, MirrorUpdate};
 pub use neighbour_timers::shorten_neighbour_timers;
 pub use nftables::NftablesMonitor;

@@ -176,6 +176,7 @@ mod tests {
                 carrier_changes: 0,
                 is_vlan: false,
                 in_vrf: false,
+                master: None,
                 alternative_names: Vec::new(),
             }),
             no_link_reason: None,

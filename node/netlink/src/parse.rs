@@ -1,6 +1,6 @@
 //! Parses netlink messages into plain values. Incomplete or irrelevant messages yield `None`.
 
-use super::kernel::{KernelBondMember, KernelLink, LinkAddress};
+use super::kernel::{KernelBondMember, KernelLink, LinkAddress, MasterLink};
 use super::neighbours::Neighbour;
 use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressFlags, AddressMessage, AddressScope};
@@ -12,9 +12,32 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::route::RouteAddress;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tidegate_dataplane::addr::Mac;
 
+/// Parses a dump of all links, by ifindex.
+pub(super) fn parse_links(messages: &[LinkMessage]) -> BTreeMap<u32, KernelLink> {
+    let mut links: BTreeMap<u32, KernelLink> =
+        messages.iter().map(|it| (it.header.index, parse_link(it))).collect();
+    for message in messages {
+        let master = master_ifindex(message)
+            .and_then(|ifindex| Some(MasterLink { ifindex, name: links.get(&ifindex)?.name.clone() }));
+        if let Some(link) = links.get_mut(&message.header.index).filter(|link| !link.in_vrf) {
+            link.master = master;
+        }
+    }
+    links
+}
+
+fn master_ifindex(message: &LinkMessage) -> Option<u32> {
+    message.attributes.iter().find_map(|attribute| match attribute {
+        LinkAttribute::Controller(ifindex) => Some(*ifindex),
+        _ => None,
+    })
+}
+
+/// Leaves `master` unset, because its name is in another message.
 pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
     let mut link = KernelLink {
         ifindex: message.header.index,
@@ -26,6 +49,7 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
         carrier_changes: 0,
         is_vlan: false,
         in_vrf: false,
+        master: None,
         alternative_names: Vec::new(),
     };
     for attribute in &message.attributes {
@@ -54,10 +78,7 @@ pub(super) fn parse_link(message: &LinkMessage) -> KernelLink {
 
 /// Returns `None` unless the link is a member of a bond.
 pub(super) fn parse_bond_member(message: &LinkMessage) -> Option<KernelBondMember> {
-    let bond_ifindex: u32 = message.attributes.iter().find_map(|attribute| match attribute {
-        LinkAttribute::Controller(ifindex) => Some(*ifindex),
-        _ => None,
-    })?;
+    let bond_ifindex: u32 = master_ifindex(message)?;
     let infos: &Vec<LinkInfo> = message.attributes.iter().find_map(|attribute| match attribute {
         LinkAttribute::LinkInfo(infos) => Some(infos),
         _ => None,

@@ -65,6 +65,7 @@ fn default_kernel_tables() -> KernelTables {
             oper_up: true,
             carrier_changes: 0,
             in_vrf: false,
+            master: None,
             alternative_names: Vec::new(),
             is_vlan: false,
         };

@@ -11,7 +11,7 @@ use crate::matcher::Matcher;
 use crate::model::PolicyFile;
 use crate::names::{IdsExhausted, NameRegistry, TimeoutClassId};
 use crate::objects::ConfiguredIdleTimeout;
-use crate::services::PingSources;
+use crate::service_list::ServiceList;
 use crate::tcp::compile_tcp_policy;
 use crate::timed_rules::Timetable;
 use crate::timeouts::TimeoutSource;
@@ -91,7 +91,11 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         icmp_reply_timeout_class,
         log_default_deny: file.log_settings.log_default_deny,
         zone_index_by_id: zone_index.into(),
-        ping_sources_by_zone: file.zones.iter().map(|zone| PingSources::from_zone(file, zone)).collect(),
+        services_by_zone: file
+            .zones
+            .iter()
+            .map(|zone| Some(Arc::new(ServiceList::resolve(file, zone.permitted_host_services.as_ref()?))))
+            .collect(),
         zones,
         rules,
         rule_index_by_id: rule_indices.into(),

@@ -22,7 +22,7 @@ use crate::names::{RuleId, TimeoutClassId, ZoneId};
 use crate::objects::ApplicationRef;
 use crate::replication::{ReplicationSettings, SetupAck};
 use crate::schedule::ScheduleTime;
-use crate::services::PingSources;
+use crate::service_list::{NodePorts, ServiceList};
 use crate::tcp::TcpPolicy;
 use crate::timed_rules::{RuleStates, Timetable};
 use crate::timeouts::{TimeoutClass, TimeoutSource};
@@ -105,8 +105,8 @@ pub struct CompiledPolicy {
     /// Index of each zone in the policy, by its `ZoneId`.
     zone_index_by_id: Box<[Option<u16>]>,
     zones: Box<[ZoneInfo]>,
-    /// The sources that may ping virtual addresses, by zone index. `None` allows all sources.
-    ping_sources_by_zone: Box<[Option<PingSources>]>,
+    /// The `services` by zone index.
+    services_by_zone: Box<[Option<Arc<ServiceList>>]>,
     rules: Box<[RuleInfo]>,
     /// Index of each rule by its `RuleId`, or `u32::MAX` if this policy does not have the rule.
     rule_index_by_id: Box<[u32]>,
@@ -358,9 +358,23 @@ impl Policy {
 
     /// Returns true if virtual addresses answer pings from `source` in `zone`.
     pub fn answers_ping(&self, zone: ZoneId, source: Addr) -> bool {
-        let ping_sources =
-            self.find_zone_index(zone).and_then(|zone| self.ping_sources_by_zone[usize::from(zone)].as_ref());
-        !self.is_blocked(source) && ping_sources.is_none_or(|ping_sources| ping_sources.contains(source))
+        let protocol = if source.is_v4() { crate::addr::proto::ICMP } else { crate::addr::proto::ICMPV6 };
+        let ping = Tuple {
+            src: source,
+            dst: source,
+            src_port: 0,
+            dst_port: crate::addr::ICMP_ECHO_PSEUDO_PORT,
+            protocol,
+        };
+        !self.is_blocked(source)
+            && self
+                .zone_services(zone)
+                .is_none_or(|it| it.find_permitting(&NodePorts::default(), &ping).is_some())
+    }
+
+    /// Returns the zone's `services`, or `None` if the zone is unknown or has no list.
+    pub fn zone_services(&self, zone: ZoneId) -> Option<&Arc<ServiceList>> {
+        self.services_by_zone[usize::from(self.find_zone_index(zone)?)].as_ref()
     }
 
     /// Returns all rules in file order, including disabled ones.

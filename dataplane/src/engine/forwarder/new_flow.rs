@@ -177,6 +177,9 @@ impl FlowDecider<'_> {
             None => self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone: hop.zone, out_port })?,
         };
         observe(FlowStep::Rule(decision));
+        if state.is_refused_peer_service(policy, ctx) {
+            return Err(Refusal::Silent(DropReason::PeerService));
+        }
         if state.router().paths().is_reply_forbidden(ctx, addressed, &hop) {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }

@@ -39,6 +39,7 @@ mod nat;
 mod offload;
 mod ownership;
 pub(super) mod paths;
+pub(super) mod peer_access;
 pub(super) mod reconnect;
 mod replica;
 pub(super) mod router;
@@ -128,6 +129,7 @@ pub struct ShardState {
     reconnecting_syns: reconnect::ReconnectingSyns,
     /// The other nodes' own addresses.
     peer_addresses: BTreeSet<Addr>,
+    peer_access: peer_access::PeerAccess,
     drained_peers: BTreeSet<u16>,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     pub(in crate::engine) activation: Activation,
@@ -166,6 +168,7 @@ impl ShardState {
             limits,
             reconnecting_syns: Default::default(),
             peer_addresses: BTreeSet::new(),
+            peer_access: Default::default(),
             drained_peers: BTreeSet::new(),
             config,
             policy: None,

@@ -150,7 +150,8 @@ Examples:
     /// Permanently remove a member from the cluster.
     ///
     /// The removed node denies all traffic from then on, and its member number is never reused. To bring the
-    /// node back, rename its cluster directory, and then join the node to the cluster again.
+    /// node back, rename its cluster directory, copy its `services*` files into a new one, and then join the
+    /// node to the cluster again.
     ///
     /// On a terminal, the command asks for confirmation. Without a terminal, it requires --yes and otherwise
     /// exits with code 4.

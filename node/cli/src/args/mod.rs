@@ -410,7 +410,8 @@ pub enum PortCommand {
     Release {
         /// Interfaces to release (default: all that have Tidegate's program).
         ///
-        /// Without interface names, the command also deletes the saved `services` rules.
+        /// Without interface names, the command also deletes the saved `services` rules. A released interface is
+        /// no longer restricted by them.
         #[arg(value_name = "INTERFACE")]
         interfaces: Vec<String>,
         /// Keep Tidegate's nftables rules, so that the node stays closed during a downgrade.

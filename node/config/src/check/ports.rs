@@ -50,7 +50,15 @@ fn parse_port(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Opt
     let partial_checksums = parse_partial_checksums(section, r);
     let hooks = [("auto", HookConfig::Auto), ("xdp", HookConfig::Xdp), ("tc", HookConfig::Tc)];
     let hook: HookConfig = section.read_keyword("hook", &hooks, r).unwrap_or_default();
-    Some(PortConfig { name: port_name?, zone: zone?, selector: selector?, partial_checksums, hook })
+    let accept_ra: Option<bool> = section.boolean("accept_ra", r);
+    Some(PortConfig {
+        name: port_name?,
+        zone: zone?,
+        selector: selector?,
+        partial_checksums,
+        hook,
+        accept_ra,
+    })
 }
 
 fn parse_interface_selector(

@@ -43,7 +43,8 @@ pub(crate) enum ClusterSetupError {
     TokenOfOtherCluster(String),
     #[error(
         "this node is already a member of cluster {cluster}, as node {node}\n  help: to leave the cluster, \
-         run `tidegate cluster remove {node}`, stop the daemon, and rename the directory {directory}"
+         run `tidegate cluster remove {node}`, stop the daemon, and rename the directory {directory}. Copy its \
+         `services*` files into a new one, so that the node stays closed"
     )]
     AlreadyMember {
         cluster: String,

@@ -3,14 +3,13 @@
 use super::Gateway;
 use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
-use crate::services::matching::NodePorts;
 use crate::services::{ZoneServicesStatus, node_ports};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::names::ZoneId;
 use tidegate_dataplane::route::{RouteSnapshot, TUNNEL_PORT};
-use tidegate_rules::ZoneService;
+use tidegate_rules::{NodePorts, ServiceList};
 use tidegate_tunnels::NodeAccess;
 
 /// The `services` of the tunnels' zones, under one policy and one state of the kernel.
@@ -24,17 +23,10 @@ struct TunnelServices {
 
 impl TunnelServices {
     /// Returns the `services` of the zone of a host behind a tunnel, or `None` if the zone lists none.
-    fn services_for(&self, host: Addr) -> Option<&[ZoneService]> {
+    fn services_for(&self, host: Addr) -> Option<&Arc<ServiceList>> {
         self.routes.tunnel_to(host)?;
         let id: ZoneId = self.routes.host_zone_by_port_id(TUNNEL_PORT, host)?;
-        let name: &str = &self.policy.policy.zones().iter().find(|zone| zone.id == id)?.name;
-        self.policy
-            .policy_file
-            .zones
-            .iter()
-            .find(|zone| *zone.name == *name)?
-            .permitted_host_services
-            .as_deref()
+        self.policy.policy.zone_services(id)
     }
 }
 
@@ -47,9 +39,7 @@ impl NodeAccess for TunnelServices {
         let dst_port: u16 =
             self.policy.policy.virtual_service_for(flow).map_or(flow.dst_port, |it| it.local_port);
         self.services_for(flow.src).is_some_and(|services| {
-            self.ports
-                .find_permitting_service(&self.policy.policy_file, services, &Tuple { dst_port, ..*flow })
-                .is_some()
+            services.find_permitting(&self.ports, &Tuple { dst_port, ..*flow }).is_some()
         })
     }
 

@@ -98,9 +98,14 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
         node.core.kernel_mirror.status().behind_since.map(|since| since.elapsed().as_secs());
     conditions.extend(behind_s.filter(|seconds| *seconds > 0).map(|_| Condition::RoutesBehind));
     conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
+    let inherited: Vec<String> = node.zone_services_status.ports_with_inherited_advertisements();
+    conditions.extend(inherited.into_iter().map(|port| Condition::AcceptRaUnset { port }));
     let foreign_tables: Vec<String> = node.zone_services_status.foreign_forward_tables();
     conditions.extend(foreign_tables.into_iter().map(|table| Condition::ForeignForwardChain { table }));
     if let Some(policy) = node.core.policy.active_policy().filter(|_| !node.is_witness()) {
+        conditions.extend(
+            policy.describe_missing_services(&node.core.config.ports).map(Condition::ServicesMissing),
+        );
         conditions.extend(
             describe_unanswered_services(&node.core, &policy.policy_file)
                 .into_iter()
@@ -161,7 +166,6 @@ fn configuration_notices(node: &Node, details: &StatusDetails<'_>) -> Vec<String
         }
         notices.extend(describe_missing_addresses(&node.core, &policy.policy_file));
         notices.extend(policy.describe_zones_without_port(&node.core.config.ports));
-        notices.extend(policy.describe_zones_without_service_restriction(&node.core.config.ports));
         notices.extend(
             port_forward_conflict_warnings("policy", &policy.policy_file).into_iter().map(|it| it.message),
         );

@@ -84,6 +84,8 @@ pub(crate) struct NodeAssemblyInputs {
     pub config: Config,
     /// The number that distinguishes this run of the daemon from earlier ones.
     pub incarnation: u32,
+    /// True if the state directory was empty and writable.
+    pub is_first_start: bool,
     pub policy_store: Arc<PolicyStore>,
     /// The policy from the local file. A cluster member has none yet, because it gets the cluster's later.
     pub active_policy: Option<Arc<ActivePolicy>>,
@@ -219,7 +221,10 @@ pub(crate) fn assemble_node(
         is_stopping: AtomicBool::default(),
         config_file_at_start: health::read_config_file(&core.config),
         commit_confirm: CommitConfirm::default(),
-        zone_services_status: Arc::default(),
+        zone_services_status: Arc::new(services::ZoneServicesStatus::load(
+            &core.config,
+            params.is_first_start,
+        )),
         list_editor,
         host_names: Arc::default(),
         list_freshness: Arc::new(lists::ListFreshness::open(&core.config.cluster.state_directory)),
@@ -358,13 +363,21 @@ fn spawn_component_tasks(node: &Arc<Node>, list_edits: EditQueue, tasks: &mut Jo
     tasks.spawn(readiness::monitor_readiness(node.clone()).boxed());
     tasks.spawn(health::min_age::monitor_replies(node.clone()).boxed());
     tasks.spawn(health::advertise_health(node.clone()).boxed());
-    tasks.spawn(services::enforce_zone_services(core.clone(), node.zone_services_status.clone()).boxed());
-    tasks.spawn(node.zone_services_status.clone().watch_foreign_rules().boxed());
     let reloading_node: Arc<Node> = node.clone();
+    let has_unconfirmed_reload =
+        move || reloading_node.commit_confirm.awaiting_confirmation_notice().is_some();
+    let status: &Arc<services::ZoneServicesStatus> = &node.zone_services_status;
     tasks.spawn(
-        services::saved::save_rules_for_boot(core.clone(), node.problems.clone(), move || {
-            reloading_node.commit_confirm.awaiting_confirmation_notice().is_some()
-        })
+        services::enforce_zone_services(core.clone(), status.clone(), has_unconfirmed_reload.clone()).boxed(),
+    );
+    tasks.spawn(status.clone().watch_foreign_rules().boxed());
+    tasks.spawn(
+        services::saved::save_rules_for_boot(
+            core.clone(),
+            status.clone(),
+            node.problems.clone(),
+            has_unconfirmed_reload,
+        )
         .boxed(),
     );
     tasks.spawn(ageing::sample_occupancy(node.ageing.clone()).boxed());

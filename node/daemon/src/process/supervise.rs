@@ -122,12 +122,16 @@ async fn check_guards_once(node: &Arc<Node>, repaired_before: u64) -> GuardStatu
         .iter()
         .filter_map(|p| p.link.as_ref().map(|l| l.name.clone()))
         .collect();
+    let accepting_ra: Vec<String> = std::iter::zip(&node.core.config.ports, &update.forwarding_state.ports)
+        .filter(|(port, _)| port.accept_ra == Some(true))
+        .filter_map(|(_, state)| Some(state.link.as_ref()?.name.clone()))
+        .collect();
     let has_ipv6 = update.forwarding_state.port_infos.iter().any(|port| port.icmp_source_v6.is_some());
     let open_ports: Vec<PortId> =
         node.port_runtimes.iter().filter(|e| e.value().open_ifindex.is_some()).map(|e| *e.key()).collect();
     let ports = node.core.port_control.clone();
     let check_task = tokio::task::spawn_blocking(move || {
-        let mut guards = enforce_kernel_forwarding_off(&interfaces, repaired_before);
+        let mut guards = enforce_kernel_forwarding_off(&interfaces, &accepting_ra, repaired_before);
         guards.xdp_program_attached = open_ports.into_iter().all(|id| ports.is_xdp_program_attached(id));
         guards.unset_router_settings.retain(|_| has_ipv6);
         guards
@@ -137,8 +141,12 @@ async fn check_guards_once(node: &Arc<Node>, repaired_before: u64) -> GuardStatu
 
 /// Checks the sysctls that keep kernel forwarding off, repairs those that it can, and returns the result.
 /// Does not check the XDP program, and always reports it as attached.
-pub(crate) fn enforce_kernel_forwarding_off(interfaces: &[String], repaired_before: u64) -> GuardStatus {
-    let report = tidegate_xdp::sysctl::enforce_sysctls(interfaces.iter().map(String::as_str));
+pub(crate) fn enforce_kernel_forwarding_off(
+    interfaces: &[String],
+    accepting_ra: &[String],
+    repaired_before: u64,
+) -> GuardStatus {
+    let report = tidegate_xdp::sysctl::enforce_sysctls(interfaces.iter().map(String::as_str), accepting_ra);
     if !report.corrected_settings.is_empty() {
         let settings: Vec<String> = report.corrected_settings.iter().map(ToString::to_string).collect();
         tracing::warn!(count = settings.len(), "{}", settings.join("; "));

@@ -20,6 +20,7 @@ use crate::node::Node;
 use crate::ports::down_cause;
 use crate::redundancy::ElectionSnapshot;
 use crate::redundancy::report::sharing_faults;
+use crate::services;
 use crate::services::virtual_services::unanswered_services_by_group;
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
@@ -33,7 +34,7 @@ use tidegate_api::{
     NodeReadiness, PortDownCause, PortReadiness, PortState, Ranking, ReadinessComparison, ReadinessIssue,
 };
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::engine::Engine;
+use tidegate_dataplane::engine::{Engine, PeerAccess};
 use tidegate_dataplane::group::GroupId;
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
@@ -79,7 +80,7 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
             }
         }
         checker.apply_route_failover(&node, RouteFailoverDecision::default()).await;
-        checker.apply_peer_addresses(&node, BTreeSet::new()).await;
+        checker.apply_peer_addresses(&node, Default::default()).await;
         *lock(&node.port_probes) = Default::default();
         node.redundancy.publish_readiness_comparison(ReadinessComparison::default());
         node.core.membership.update_policy_enforcement(|enforcement| enforcement.newest_peer_revision = None);
@@ -92,7 +93,7 @@ struct ReadinessChecker {
     comparator: PeerComparator,
     /// The value of `RouteFailoverDecision::is_pending` that all workers have confirmed, if any.
     is_failover_pending_on_workers: Option<bool>,
-    peer_addresses_on_workers: Option<BTreeSet<Addr>>,
+    peer_addresses_on_workers: Option<(BTreeSet<Addr>, PeerAccess)>,
     quiet_port_detector: QuietPortDetector,
     route_scanner: MissingRouteScanner,
 }
@@ -150,9 +151,16 @@ impl ReadinessChecker {
             .values()
             .flat_map(|it| it.addresses.iter().take(REPORTED_ADDRESSES_MAX));
         let peer_addresses: BTreeSet<Addr> = reported.copied().map(Addr::from).collect();
+        let mut access =
+            PeerAccess { member_addresses: services::member_addresses(&node.core), ..PeerAccess::default() };
+        for report in comparison.readiness_by_node.values() {
+            let ports = Arc::new(report.service_ports.clone());
+            let addresses = report.port_addresses.iter().take(REPORTED_ADDRESSES_MAX);
+            access.ports_by_address.extend(addresses.map(|it| (Addr::from(*it), ports.clone())));
+        }
         node.redundancy.publish_readiness_comparison(comparison);
         lock(&node.reported_incarnations).extend(reporters.iter().map(|it| (it.node, it.incarnation)));
-        self.apply_peer_addresses(node, peer_addresses).await;
+        self.apply_peer_addresses(node, (peer_addresses, access)).await;
         if all_responded {
             MEMBER_QUERY_INTERVAL * others.len().div_ceil(TARGET_MEMBER_QUERIES_PER_S).max(1) as u32
         } else {
@@ -160,10 +168,13 @@ impl ReadinessChecker {
         }
     }
 
-    async fn apply_peer_addresses(&mut self, node: &Node, addresses: BTreeSet<Addr>) {
+    async fn apply_peer_addresses(&mut self, node: &Node, addresses: (BTreeSet<Addr>, PeerAccess)) {
         if self.peer_addresses_on_workers.as_ref() != Some(&addresses) {
-            let copy: BTreeSet<Addr> = addresses.clone();
-            let update = move |engine: &mut Engine, _: Now| engine.shard_state.set_peer_addresses(copy);
+            let (copy, access) = addresses.clone();
+            let update = move |engine: &mut Engine, _: Now| {
+                engine.shard_state.set_peer_addresses(copy);
+                engine.shard_state.set_peer_access(access);
+            };
             let unresponsive_workers: Vec<u16> = node.core.workers.run_on_all(update).await.1;
             self.peer_addresses_on_workers = unresponsive_workers.is_empty().then_some(addresses);
         }
@@ -276,6 +287,14 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             .take(REPORTED_ADDRESSES_MAX)
             .map(|it| it.to_ip())
             .collect(),
+        port_addresses: update
+            .forwarding_state
+            .ports
+            .iter()
+            .flat_map(|port| port.addresses.iter().map(|it| it.addr()))
+            .take(REPORTED_ADDRESSES_MAX)
+            .collect(),
+        service_ports: services::node_ports(&node.core),
         zones_with_unroutable_hosts: node
             .redundancy
             .readiness_comparison()

@@ -37,6 +37,7 @@ fn report(change: impl FnOnce(&mut ForwardingState)) -> NodeReadiness {
             selector: InterfaceSelector::Interface(name.to_owned()),
             partial_checksums: PartialChecksumsConfig::Auto,
             hook: Default::default(),
+            accept_ra: None,
         });
         forwarding.port_infos.push(PortInfo {
             id: PortId(id),

@@ -30,6 +30,7 @@ fn port_config(name: &str) -> PortConfig {
         selector,
         partial_checksums,
         hook: Default::default(),
+        accept_ra: None,
     }
 }
 
@@ -183,6 +184,7 @@ fn down_port_reports_actual_cause() {
             carrier_changes: 0,
             is_vlan: false,
             in_vrf: false,
+            master: None,
             alternative_names: Vec::new(),
         })
     };

@@ -47,6 +47,13 @@ impl Node {
             let counters = metrics.ports.get(&id).cloned().unwrap_or_default();
             let is_open = link.is_some_and(|l| runtime.open_ifindex == Some(l.ifindex));
             let (port_state, problem) = match (link, is_open) {
+                (Some(tidegate_netlink::KernelLink { name, master: Some(master), .. }), _) => {
+                    let problem = format!(
+                        "{name} has joined {0}; run `ip link set dev {name} nomaster`, or select {0} in the [[port]]",
+                        master.name
+                    );
+                    (PortState::Down, Some(problem))
+                }
                 (Some(l), true) if l.oper_up => (PortState::Up, runtime.problem.clone()),
                 (Some(l), true) if l.admin_up => {
                     let problem = format!("no carrier on {}; check the cable and the link partner", l.name);

@@ -7,7 +7,6 @@
 use super::table::{self, NftTableInputs, PROCESS_OWNED_TABLE, ZoneChains};
 use ipnet::IpNet;
 use std::net::IpAddr;
-use tidegate_rules::PolicyFile;
 
 /// Matches a packet whose destination address is configured on the interface on which the packet arrived.
 const TO_INGRESS_INTERFACE: &str = "fib daddr . iif type local";
@@ -15,11 +14,10 @@ const TO_INGRESS_INTERFACE: &str = "fib daddr . iif type local";
 /// A `[[port]]` that is selected by `address` or `prefix`. Its interface may have another name after a reboot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct AddressSelectedPort {
-    pub(super) zone: String,
+    /// The port's position in [`NftTableInputs::ports`].
+    pub(super) index: usize,
     pub(super) selector: IpNet,
-    /// The current name of the interface, or `None` if no interface matches the selector.
-    pub(super) interface: Option<String>,
-    /// The current addresses of the interface.
+    /// The addresses that its interface had last, without link-local ones.
     pub(super) addresses: Vec<IpAddr>,
 }
 
@@ -30,8 +28,9 @@ pub(super) fn build_script(
     nat_guard: Option<&str>,
     host_chains: Option<&str>,
 ) -> String {
-    let rules: String =
-        table::build_forward_chain(inputs) + nat_guard.unwrap_or_default() + host_chains.unwrap_or_default();
+    let rules: String = table::build_stateless_chains(inputs)
+        + nat_guard.unwrap_or_default()
+        + host_chains.unwrap_or_default();
     // The script is one transaction. `create` makes it fail as a whole while a daemon owns its table.
     format!(
         "# Written by the Tidegate daemon, and loaded at boot by tidegate-services.service. Do not edit.\n\
@@ -40,71 +39,61 @@ pub(super) fn build_script(
     )
 }
 
-/// Returns the chains for the node's own traffic, or `None` if no zone on this node has `services`.
+/// Returns the chains for the node's own traffic, or `None` if all ports permit everything.
 pub(super) fn build_host_chains(
-    file: &PolicyFile,
     inputs: &NftTableInputs,
     address_selected_ports: &[AddressSelectedPort],
 ) -> Option<String> {
-    let chains: ZoneChains = table::build_zone_chains(file, inputs, |zone| {
-        inputs.zone_by_interface.values().any(|name| name == zone)
-            || address_selected_ports.iter().any(|port| port.zone == zone)
-    });
-    if chains.chain_by_zone.is_empty() {
+    let chains: ZoneChains = table::build_zone_chains(inputs);
+    if chains.chain_by_port.iter().all(Option::is_none) {
         return None;
     }
-    let verdict = |zone: &str| {
-        chains.chain_by_zone.get(zone).map_or_else(|| "accept".to_owned(), |chain| format!("goto {chain}"))
+    let verdict = |index: usize| {
+        chains.chain_by_port[index].as_ref().map_or_else(|| "accept".to_owned(), |it| format!("goto {it}"))
     };
     let mut input: String = "  iifname \"lo\" accept\n".to_owned();
-    for (interface, zone) in &inputs.zone_by_interface {
-        if !address_selected_ports.iter().any(|port| port.interface.as_ref() == Some(interface)) {
-            input.push_str(&format!("  iifname \"{interface}\" {}\n", verdict(zone)));
+    for (index, port) in inputs.ports.iter().enumerate() {
+        if address_selected_ports.iter().all(|it| it.index != index) {
+            input.extend(
+                port.interfaces.iter().map(|interface| format!("  {interface} {}\n", verdict(index))),
+            );
         }
     }
     for port in address_selected_ports {
-        // Several interfaces can have the same link-local address, so it does not identify a port.
-        let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-        let addresses = port.addresses.iter().copied().filter(|ip| !is_link_local(ip)).map(IpNet::from);
+        let addresses = port.addresses.iter().copied().map(IpNet::from);
         let destinations: Vec<IpNet> = addresses.chain([port.selector]).collect();
         for (family, prefixes) in table::aggregate_by_family(&destinations) {
             let set: String = table::format_nft_set(prefixes);
             input.push_str(&format!(
                 "  {family} daddr {set} {TO_INGRESS_INTERFACE} {}\n",
-                verdict(&port.zone)
+                verdict(port.index)
             ));
         }
     }
     // All other packets are matched by the interface's last name. If that interface has an address that the
     // rules above do not know, the name has passed to another interface, which must not get this zone's rules.
     for port in address_selected_ports {
-        let Some(interface) = &port.interface else { continue };
+        let Some(interface) = inputs.ports[port.index].interfaces.first() else { continue };
         let family: &str = match port.selector {
             IpNet::V4(_) => "meta nfproto ipv4",
             IpNet::V6(_) => "ip6 daddr != fe80::/10",
         };
-        input.push_str(&format!("  iifname \"{interface}\" {family} {TO_INGRESS_INTERFACE} accept\n"));
-        input.push_str(&format!("  iifname \"{interface}\" {}\n", verdict(&port.zone)));
+        input.push_str(&format!("  {interface} {family} {TO_INGRESS_INTERFACE} accept\n"));
+        input.push_str(&format!("  {interface} {}\n", verdict(port.index)));
     }
-    Some(format!("{}{}{input} }}\n", chains.text, table::INPUT_CHAIN_HEADER))
+    Some(format!("{}{}{input} }}\n", chains.text, table::input_chain_header("input")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn script(wan_services: &str, zone_of_eth0: &str, ports: &[AddressSelectedPort]) -> String {
-        let policy = format!("[[zone]]\nname = \"wan\"\n{wan_services}\n[[zone]]\nname = \"lan\"\n");
-        let file = tidegate_config::policy::check_committed_policy("p", &policy).1.unwrap();
-        let inputs = NftTableInputs {
-            zone_by_interface: [("eth0".to_owned(), zone_of_eth0.to_owned())].into(),
-            member_addresses: ["10.9.0.2".parse().unwrap()].into(),
-            cluster_udp_ports: [7400].into(),
-            metrics_port: None,
-            blocked_prefixes: vec!["192.0.2.7/32".parse().unwrap()],
-            ..NftTableInputs::default()
-        };
-        build_script(&inputs, None, build_host_chains(&file, &inputs, ports).as_deref())
+    use table::tests::{inputs, port};
+
+    fn script(services: &str, ports: &[AddressSelectedPort]) -> String {
+        let blocked_prefixes = vec!["192.0.2.7/32".parse().unwrap()];
+        let inputs = NftTableInputs { blocked_prefixes, ..inputs(vec![port("eth0", services)]) };
+        build_script(&inputs, None, build_host_chains(&inputs, ports).as_deref())
     }
 
     /// Runs the boot unit's command with an `nft` that lacks `nft_socket`. Fails if the other rules do not load.
@@ -113,12 +102,8 @@ mod tests {
         let text = "[[zone]]\nname = \"wan\"\nservices = []\n[[source_nat]]\nname = \"n\"\nto = \"wan\"\naddress = \"interface\"";
         let file = tidegate_config::policy::check_committed_policy("p", text).1.unwrap();
         let policy = tidegate_rules::compile(&file, 1, &mut Default::default()).unwrap();
-        let inputs = NftTableInputs {
-            zone_by_interface: [("eth0".into(), "wan".into())].into(),
-            ..Default::default()
-        };
-        let (guard, host) =
-            (table::build_nat_guard_chain(&policy, &inputs), build_host_chains(&file, &inputs, &[]));
+        let inputs = inputs(vec![port("eth0", "[]")]);
+        let (guard, host) = (table::build_nat_guard_chain(&policy, &inputs), build_host_chains(&inputs, &[]));
         let [with_guard, without] =
             [guard.as_deref(), None].map(|it| build_script(&inputs, it, host.as_deref()));
         assert!(with_guard.contains("nat_guard") && without.contains(" socket "));
@@ -137,11 +122,10 @@ mod tests {
         }
     }
 
-    fn wan_port(interface: Option<&str>, addresses: &[&str]) -> AddressSelectedPort {
+    fn wan_port(addresses: &[&str]) -> AddressSelectedPort {
         AddressSelectedPort {
-            zone: "wan".to_owned(),
+            index: 0,
             selector: "203.0.113.0/24".parse().unwrap(),
-            interface: interface.map(str::to_owned),
             addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
         }
     }
@@ -150,11 +134,11 @@ mod tests {
     /// a running daemon.
     #[test]
     fn script_has_services_and_members_but_no_blocks() {
-        let text = script("services = [\"ssh\"]", "wan", &[]);
+        let text = script("['ssh']", &[]);
         for expected in [
             "\ncreate table inet tidegate_running\n",
             "tcp dport 22 accept",
-            "ip saddr { 10.9.0.2/32 } udp dport { 7400 } accept",
+            "ip saddr { 10.9.0.2/32 } udp dport { 7400, 7401 } accept",
             "iifname \"eth0\" goto zone_0",
         ] {
             assert!(text.contains(expected), "{expected}: {text}");
@@ -162,10 +146,10 @@ mod tests {
         assert!(!text.contains("192.0.2.7") && !text.contains("iif "), "{text}");
     }
 
-    /// Fails if a node without `services` boots without the forward chain, or with connection tracking.
+    /// Fails if a node that permits everything boots without the forward chain, or with connection tracking.
     #[test]
     fn forward_chain_needs_no_services() {
-        let text = script("", "wan", &[]);
+        let text = script("['any']", &[]);
         assert!(text.contains("hook forward") && text.contains("elements = { \"eth0\""), "{text}");
         assert!(!text.contains("ct state"), "{text}");
     }
@@ -174,8 +158,7 @@ mod tests {
     /// out when interfaces swap names.
     #[test]
     fn address_selected_port_is_matched_by_address_first() {
-        let port = wan_port(Some("eth0"), &["203.0.113.9", "2001:db8::1", "fe80::1"]);
-        let text = script("services = []", "wan", &[port]);
+        let text = script("[]", &[wan_port(&["203.0.113.9", "2001:db8::1"])]);
         let input: Vec<&str> = text.split_once("\"lo\" accept\n").unwrap().1.lines().map(str::trim).collect();
         let expected = [
             "ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0",
@@ -189,7 +172,8 @@ mod tests {
     /// Fails if a zone is left open because its port had no DHCP lease when the rules were saved.
     #[test]
     fn port_without_interface_keeps_its_rules() {
-        let text = script("services = []", "lan", &[wan_port(None, &[])]);
+        let inputs = inputs(vec![table::PortRules { interfaces: Vec::new(), ..port("eth0", "[]") }]);
+        let text = build_host_chains(&inputs, &[wan_port(&[])]).unwrap();
         assert!(
             text.contains("ip daddr { 203.0.113.0/24 } fib daddr . iif type local goto zone_0"),
             "{text}"

@@ -11,18 +11,22 @@
 //! | `saved` | Keeps that script up to date on disk |
 //! | `kernel` | Queries the kernel for these tables and for other firewalls |
 //! | `foreign` | Finds other programs' forward rules |
-//! | `matching` | Evaluates a `services` list for one flow |
+//! | `ports` | Finds the interfaces and the list of each port |
+//! | `memory` | Each port's last confirmed list and last interface |
+//! | `advertisements` | Finds the ports that used router advertisements before an upgrade |
 //! | `connections` | Lists connections to the node, to prevent an operator lockout |
 //!
 //! Only the kernel sees all of this traffic, because the XDP program passes it on before a worker could
-//! evaluate it. Traffic from VPN tunnels is the exception: the gateway filters it with `matching`.
+//! evaluate it. Traffic from VPN tunnels is the exception: the gateway filters it.
 
+mod advertisements;
 mod boot_table;
 pub(crate) mod connections;
 mod foreign;
 mod kernel;
-pub(crate) mod matching;
+mod memory;
 mod owned;
+mod ports;
 pub(crate) mod saved;
 mod table;
 pub(crate) mod virtual_services;
@@ -31,15 +35,18 @@ use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
 use futures::FutureExt;
 use kernel::{normalized_table_lines, query_ruleset, run_nft};
-use matching::NodePorts;
+use memory::{Advertisements, PortMemory};
 use owned::ProcessOwnedNftTable;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::NftTableInputs;
-use tidegate_config::InterfaceSelector;
+use tidegate_config::{Config, PortConfig};
 use tidegate_netlink::NftablesMonitor;
+use tidegate_rules::{NodePorts, ServiceList};
+use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::lock;
 use tokio::time::Instant;
 
@@ -73,9 +80,53 @@ pub(crate) struct ZoneServicesStatus {
     /// Tables of other firewalls.
     other_firewall_tables: Mutex<Vec<String>>,
     foreign_forward_tables: Mutex<Vec<String>>,
+    memory: Mutex<PortMemory>,
 }
 
 impl ZoneServicesStatus {
+    pub(crate) fn load(config: &Config, is_first_start: bool) -> ZoneServicesStatus {
+        let memory = PortMemory::load(&saved::port_memory_file(config), &config.ports, is_first_start);
+        ZoneServicesStatus { memory: Mutex::new(memory), ..ZoneServicesStatus::default() }
+    }
+
+    /// Returns the lists of the ports for which the active policy has none, by port name.
+    pub(crate) fn kept_services(&self, core: &NodeCore) -> BTreeMap<String, Arc<ServiceList>> {
+        let (policy, mut memory) = (core.policy.active_policy(), lock(&self.memory));
+        let is_unknown =
+            |port: &&PortConfig| policy.as_ref().and_then(|it| memory::declared_services(it, port)).is_none();
+        let unknown = core.config.ports.iter().filter(is_unknown);
+        unknown.map(|port| (port.name.clone(), memory.record_mut(port).services_or_default())).collect()
+    }
+
+    /// Returns the ports that accept router advertisements only because they used them before an upgrade.
+    pub(crate) fn ports_with_inherited_advertisements(&self) -> Vec<String> {
+        let memory = lock(&self.memory);
+        let inherited = memory.ports.iter().filter(|(_, it)| it.advertisements == Advertisements::Inherited);
+        inherited.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Records the lists of the active policy and returns that policy, unless it may still be rolled back.
+    fn remember_confirmed_policy(
+        &self,
+        core: &NodeCore,
+        has_unconfirmed_reload: impl Fn() -> bool,
+    ) -> Option<Arc<ActivePolicy>> {
+        let cluster = core.membership.cluster();
+        // A reload activates its policy before it records that the policy needs confirmation.
+        let _reload_guard =
+            if cluster.is_none() { Some(core.policy_reload_lock.try_lock().ok()?) } else { None };
+        // Holding this lock keeps an older policy from being recorded after a newer one.
+        let mut memory = lock(&self.memory);
+        let policy = core.policy.active_policy().filter(|policy| match &cluster {
+            None => !has_unconfirmed_reload(),
+            Some(cluster) => cluster.subscribe_policy().borrow().as_ref().is_some_and(|committed| {
+                committed.text_sha256 == policy.sha256 && committed.confirm_deadline.is_none()
+            }),
+        })?;
+        memory.remember_services(core, &policy);
+        Some(policy)
+    }
+
     /// Returns the tables in which other programs have forward rules.
     pub(crate) fn foreign_forward_tables(&self) -> Vec<String> {
         lock(&self.foreign_forward_tables).clone()
@@ -102,7 +153,8 @@ impl ZoneServicesStatus {
         lock(&self.forward_chain_error).as_ref().map(|reason| {
             format!(
                 "the kernel can forward into a zone from another interface that has forwarding enabled, \
-                 because Tidegate's nftables forward chain is not loaded: {reason}"
+                 and router advertisements are not dropped, because Tidegate's nftables forward chain is not \
+                 loaded: {reason}"
             )
         })
     }
@@ -152,7 +204,7 @@ struct LoadedNftTables {
     policy: Option<Arc<ActivePolicy>>,
     inputs: NftTableInputs,
     rules: String,
-    /// False if the rules are only the forward chain.
+    /// False if the rules are only the stateless chains that every node has.
     has_host_chains: bool,
     /// The expected contents of the persistent table, as `nft` lists them.
     expected_persistent_table_lines: Option<Vec<String>>,
@@ -162,7 +214,9 @@ struct NftTableManager {
     core: Arc<NodeCore>,
     zone_services_status: Arc<ZoneServicesStatus>,
     loaded_tables: Option<LoadedNftTables>,
-    has_table_from_previous_run: bool,
+    /// True if a table from the previous run protects a member that will soon have its policy.
+    may_wait_for_policy: bool,
+    advertisement_survey: advertisements::AdvertisementSurvey,
     process_owned_table: Option<ProcessOwnedNftTable>,
     /// Packets dropped by tables that have since been replaced.
     drops_in_replaced_tables: u64,
@@ -172,20 +226,24 @@ struct NftTableManager {
 }
 
 /// Keeps the kernel's tables consistent with the policy, the interfaces and the members.
+/// `has_unconfirmed_reload` returns true while the policy of a standalone node awaits confirmation.
 pub(crate) async fn enforce_zone_services(
     core: Arc<NodeCore>,
     zone_services_status: Arc<ZoneServicesStatus>,
+    has_unconfirmed_reload: impl Fn() -> bool,
 ) {
     let (mut policies, mut updates) =
         (core.update_delivery.subscribe_policy(), core.kernel_mirror.subscribe_updates());
     let mut lists = core.address_lists.subscribe_addresses();
     let mut tick = tokio::time::interval(MEMBERSHIP_POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let is_member: bool = LocalClusterMember::is_member_directory(&core.config.cluster.state_directory);
     let mut manager = NftTableManager {
         core,
         zone_services_status,
         loaded_tables: None,
-        has_table_from_previous_run: query_ruleset().await.map_or(true, |it| it.has_persistent_table),
+        may_wait_for_policy: is_member && query_ruleset().await.map_or(true, |it| it.has_persistent_table),
+        advertisement_survey: Default::default(),
         process_owned_table: None,
         drops_in_replaced_tables: 0,
         retry_at: None,
@@ -202,6 +260,7 @@ pub(crate) async fn enforce_zone_services(
     loop {
         policies.borrow_and_update();
         updates.borrow_and_update();
+        manager.zone_services_status.remember_confirmed_policy(&manager.core, &has_unconfirmed_reload);
         manager.reconcile().await;
         tokio::select! {
             () = changed() => {
@@ -238,15 +297,16 @@ impl NftTableManager {
     }
 
     async fn reconcile(&mut self) {
+        self.advertisement_survey.decide_due_ports(&self.core, &self.zone_services_status).await;
         let policy = self.core.policy.active_policy();
         if self.loaded_tables.is_none()
-            && self.has_table_from_previous_run
+            && self.may_wait_for_policy
             && policy.is_none()
             && self.core.clock.elapsed() < STARTUP_POLICY_WAIT_TIMEOUT
         {
             return;
         }
-        let inputs = collect_table_inputs(&self.core);
+        let inputs = collect_table_inputs(&self.core, &self.zone_services_status, policy.as_deref()).await;
         let is_same = |loaded: &LoadedNftTables| {
             loaded.inputs == inputs
                 && loaded.policy.as_ref().map(Arc::as_ptr) == policy.as_ref().map(Arc::as_ptr)
@@ -263,8 +323,7 @@ impl NftTableManager {
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
-        let host_chains =
-            policy.as_ref().and_then(|policy| table::build_host_chains(&policy.policy_file, &inputs));
+        let host_chains = table::build_host_chains(&inputs);
         let nat_chains: Option<String> = virtual_services::build_chains(&inputs.translations);
         let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some();
         let mut nat_guard: Option<String> =
@@ -272,7 +331,7 @@ impl NftTableManager {
         if nat_guard.is_some() && !*self.can_match_sockets.get_or_init(kernel::can_match_sockets).await {
             nat_guard = None;
         }
-        let rules: String = table::build_forward_chain(&inputs)
+        let rules: String = table::build_stateless_chains(&inputs)
             + &nat_guard.unwrap_or_default()
             + &host_chains.unwrap_or_default()
             + &nat_chains.unwrap_or_default();
@@ -296,7 +355,7 @@ impl NftTableManager {
         if self.retry_at.is_some() {
             return;
         }
-        // The forward chain alone gets no owned table, because that makes the output of `nft list ruleset`
+        // The stateless chains alone get no owned table, because that makes the output of `nft list ruleset`
         // unloadable.
         self.replace_process_owned_table(has_host_chains.then_some(&rules)).await;
         if self.loaded_tables.as_ref().is_none_or(|loaded| loaded.inputs.translations != inputs.translations)
@@ -362,60 +421,47 @@ impl NftTableManager {
 
 /// Returns the ports of this node's `cluster` and `metrics` services.
 pub(crate) fn node_ports(core: &NodeCore) -> NodePorts {
-    let NftTableInputs { cluster_udp_ports, metrics_port, .. }: NftTableInputs =
-        collect_inputs_without_blocks(core);
-    NodePorts { cluster_udp_ports, metrics_port }
-}
-
-fn collect_table_inputs(core: &NodeCore) -> NftTableInputs {
-    let blocked_prefixes: Vec<ipnet::IpNet> =
-        core.address_lists.active_lists().blocked_prefixes.values().map(|block| block.prefix).collect();
-    let translations = core
-        .policy
-        .active_policy()
-        .map(|it| virtual_services::translations(core, &it.policy_file))
-        .unwrap_or_default();
-    NftTableInputs { blocked_prefixes, translations, ..collect_inputs_without_blocks(core) }
-}
-
-/// Collects the node-specific inputs of the tables, such as the zone of each interface and the members'
-/// addresses.
-fn collect_inputs_without_blocks(core: &NodeCore) -> NftTableInputs {
-    let config = &core.config;
-    let update = core.kernel_mirror.subscribe_updates().borrow().clone();
-    let ports = config.ports.iter().enumerate().filter_map(|(i, port)| {
-        let link = update.forwarding_state.ports.get(i).and_then(|state| state.link.as_ref());
-        let interface = match (link, &port.selector) {
-            (Some(link), _) => link.name.clone(),
-            // Create rules for the interface although it does not exist yet, because it can appear at any
-            // moment.
-            (None, InterfaceSelector::Interface(name)) => name.clone(),
-            (None, _) => return None,
-        };
-        Some((interface, port.zone.clone()))
-    });
-    let mut cluster_udp_ports: BTreeSet<u16> =
-        config.cluster.listen_addresses.iter().map(|address| address.port()).collect();
-    let mut member_addresses = BTreeSet::new();
+    let mut ports: BTreeSet<u16> = core.config.cluster.listen_addresses.iter().map(|it| it.port()).collect();
     if let Some(cluster) = core.membership.cluster() {
         let state = cluster.subscribe_state().borrow().clone();
-        for (id, member) in &state.members {
-            match *id == cluster.local_node_id() {
-                true => cluster_udp_ports.extend(member.addresses.iter().map(|address| address.port())),
-                false => member_addresses.extend(member.addresses.iter().map(|address| address.ip())),
-            }
-        }
+        let member = state.members.get(&cluster.local_node_id());
+        ports.extend(member.iter().flat_map(|member| &member.addresses).map(|it| it.port()));
     }
-    if cluster_udp_ports.is_empty() {
-        cluster_udp_ports.insert(DEFAULT_CLUSTER_PORT);
+    if ports.is_empty() {
+        ports.insert(DEFAULT_CLUSTER_PORT);
     }
-    let heartbeat_ports: Vec<u16> = cluster_udp_ports.iter().map(|port| port.saturating_add(1)).collect();
-    cluster_udp_ports.extend(heartbeat_ports);
+    NodePorts {
+        cluster_udp_ports: ports.iter().flat_map(|port| [*port, port.saturating_add(1)]).collect(),
+        metrics_port: core.config.metrics_listen.map(|address| address.port()),
+    }
+}
+
+/// Returns the cluster addresses of the other members.
+pub(crate) fn member_addresses(core: &NodeCore) -> BTreeSet<IpAddr> {
+    let Some(cluster) = core.membership.cluster() else { return BTreeSet::new() };
+    let state = cluster.subscribe_state().borrow().clone();
+    let others = state.members.iter().filter(|(id, _)| **id != cluster.local_node_id());
+    others.flat_map(|(_, member)| &member.addresses).map(|address| address.ip()).collect()
+}
+
+async fn collect_table_inputs(
+    core: &NodeCore,
+    status: &ZoneServicesStatus,
+    policy: Option<&ActivePolicy>,
+) -> NftTableInputs {
+    let ports = ports::collect_port_rules(core, status, policy).await;
+    let lists = core.address_lists.active_lists();
     NftTableInputs {
-        zone_by_interface: ports.collect(),
-        member_addresses,
-        cluster_udp_ports,
-        metrics_port: config.metrics_listen.map(|address| address.port()),
-        ..NftTableInputs::default()
+        ports,
+        member_addresses: member_addresses(core),
+        is_joining: core
+            .membership
+            .cluster()
+            .is_some_and(|it| it.subscribe_state().borrow().members.is_empty()),
+        node_ports: node_ports(core),
+        blocked_prefixes: lists.blocked_prefixes.values().map(|block| block.prefix).collect(),
+        translations: policy
+            .map(|it| virtual_services::translations(core, &it.policy_file))
+            .unwrap_or_default(),
     }
 }

@@ -1,25 +1,31 @@
-//! Keeps the file up to date from which `tidegate-services.service` restores the nftables rules at boot.
+//! Keeps two files up to date: the ports' memory, and the script from which `tidegate-services.service` restores the
+//! nftables rules at boot.
 //!
-//! The file holds the rules of the last confirmed policy, because nothing rolls back an unconfirmed policy
-//! while the daemon is down. Outdated rules could lock the operator out, so a file that cannot be replaced is
+//! The script holds the last confirmed lists, because nothing rolls back an unconfirmed policy
+//! while the daemon is down. Outdated rules could lock the operator out, so a script that cannot be replaced is
 //! deleted.
 
 use super::boot_table::{self, AddressSelectedPort};
-use super::table::{NftTableInputs, build_nat_guard_chain};
-use super::{STARTUP_POLICY_WAIT_TIMEOUT, collect_inputs_without_blocks};
+use super::memory::PortMemory;
+use super::table::{InterfaceMatch, NftTableInputs, PortRules, build_nat_guard_chain};
+use super::{STARTUP_POLICY_WAIT_TIMEOUT, ZoneServicesStatus, member_addresses, node_ports};
 use crate::core::NodeCore;
 use crate::core::problems::ProblemRegistry;
 use crate::policy::ActivePolicy;
 use ipnet::IpNet;
 use std::ffi::OsStr;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_config::{CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, SAVED_SERVICES_FILE};
+use tidegate_config::{
+    CLUSTER_DIRECTORY_DEFAULT, Config, InterfaceSelector, PORT_MEMORY_FILE_NAME, SAVED_SERVICES_FILE,
+};
 use tidegate_health::condition::Condition;
 use tidegate_sync_net::blocking::run_blocking;
+use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::files::{remove_durably, write_state_file};
+use tidegate_util::lock;
 
 /// Polling interval for confirmations and for changes to the interfaces and members.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -34,70 +40,76 @@ struct SavedInputs {
     address_selected_ports: Vec<AddressSelectedPort>,
 }
 
-/// Saves the rules whenever they change. `has_unconfirmed_reload` returns true while the policy of a
+/// Saves both files whenever they change. `has_unconfirmed_reload` returns true while the policy of a
 /// standalone node awaits confirmation.
 pub(crate) async fn save_rules_for_boot(
     core: Arc<NodeCore>,
+    status: Arc<ZoneServicesStatus>,
     problems: Arc<ProblemRegistry>,
     has_unconfirmed_reload: impl Fn() -> bool,
 ) {
-    let Some(file) = saved_rules_file(&core.config) else { return std::future::pending().await };
+    let (script_file, memory_file) = (saved_rules_file(&core.config), port_memory_file(&core.config));
+    let awaits_policy: bool = LocalClusterMember::is_member_directory(&core.config.cluster.state_directory);
     let mut policies = core.update_delivery.subscribe_policy();
-    let mut saved: Option<SavedInputs> = None;
+    let (mut saved_memory, mut saved_inputs) = (None, None);
     loop {
+        let policy: Option<Arc<ActivePolicy>> =
+            status.remember_confirmed_policy(&core, &has_unconfirmed_reload);
+        let has_no_policy: bool = core.policy.active_policy().is_none()
+            && (!awaits_policy || core.clock.elapsed() >= STARTUP_POLICY_WAIT_TIMEOUT);
+        let mut memory: PortMemory = lock(&status.memory).clone();
+        let mut errors: Vec<String> = Vec::new();
+        if let Some(file) = script_file.filter(|_| policy.is_some() || has_no_policy) {
+            let inputs: SavedInputs = collect_saved_inputs(&core, &mut memory, policy.as_deref());
+            if saved_inputs.as_ref() != Some(&inputs) {
+                let result = run_blocking(|| save_script(file, &inputs, policy.as_deref()));
+                saved_inputs = result.is_ok().then_some(inputs);
+                errors.extend(result.err());
+            }
+        }
+        if saved_memory.as_ref() != Some(&memory) {
+            match run_blocking(|| save_memory(&memory_file, &memory)) {
+                Err(message) if core.membership.cluster().is_some() => errors.push(message),
+                // A standalone node always starts with its policy, and may run on a read-only file system.
+                result => {
+                    result.unwrap_or_else(|message| tracing::warn!("{message}"));
+                    saved_memory = Some(memory);
+                }
+            }
+        }
+        problems.replace(Condition::ServicesNotSaved, &errors);
         tokio::select! {
             Ok(()) = policies.changed() => {}
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            () = tokio::time::sleep(if errors.is_empty() { POLL_INTERVAL } else { RETRY_DELAY }) => {}
         }
-        // A reload activates its policy before it records that the policy needs confirmation.
-        let reload_guard: tokio::sync::MutexGuard<'_, ()> = core.policy_reload_lock.lock().await;
-        let policy: Option<Arc<ActivePolicy>> = core.policy.active_policy();
-        let is_final: bool = match (&policy, core.membership.cluster()) {
-            (None, _) => core.clock.elapsed() >= STARTUP_POLICY_WAIT_TIMEOUT,
-            (Some(_), None) => !has_unconfirmed_reload(),
-            (Some(policy), Some(cluster)) => {
-                cluster.subscribe_policy().borrow().as_ref().is_some_and(|committed| {
-                    committed.text_sha256 == policy.sha256 && committed.confirm_deadline.is_none()
-                })
-            }
-        };
-        drop(reload_guard);
-        let inputs: SavedInputs = SavedInputs {
-            policy_sha256: policy.as_ref().map(|policy| policy.sha256),
-            table: collect_inputs_without_blocks(&core),
-            address_selected_ports: collect_address_selected_ports(&core),
-        };
-        if !is_final || saved.as_ref() == Some(&inputs) {
-            continue;
+    }
+}
+
+/// Returns the path of the ports' memory. It lies beside the script if there is one, where `port release` finds it.
+pub(super) fn port_memory_file(config: &Config) -> PathBuf {
+    let directory = saved_rules_file(config).and_then(Path::parent);
+    directory.unwrap_or(&config.cluster.state_directory).join(PORT_MEMORY_FILE_NAME)
+}
+
+fn save_memory(file: &Path, memory: &PortMemory) -> Result<(), String> {
+    let write = || -> std::io::Result<()> {
+        let bytes: Vec<u8> = serde_json::to_vec(memory)?;
+        if fs::read(file).is_ok_and(|saved| saved == bytes) { Ok(()) } else { write_state_file(file, &bytes) }
+    };
+    write().map_err(|error| format!("cannot save the ports' `services` in {}: {error}", file.display()))
+}
+
+fn save_script(file: &Path, inputs: &SavedInputs, policy: Option<&ActivePolicy>) -> Result<(), String> {
+    let host_chains = boot_table::build_host_chains(&inputs.table, &inputs.address_selected_ports);
+    let nat_guard = policy.and_then(|it| build_nat_guard_chain(&it.policy, &inputs.table));
+    let script = boot_table::build_script(&inputs.table, nat_guard.as_deref(), host_chains.as_deref());
+    match update_file(file, Some(&script)) {
+        // A standalone node that permits everything may run on a read-only file system.
+        Err(message) if host_chains.is_none() && !file.exists() => {
+            tracing::warn!("{message}");
+            Ok(())
         }
-        let result: Result<(), String> = run_blocking(|| {
-            let host_chains: Option<String> = policy.as_ref().and_then(|policy| {
-                boot_table::build_host_chains(
-                    &policy.policy_file,
-                    &inputs.table,
-                    &inputs.address_selected_ports,
-                )
-            });
-            let nat_guard = policy.as_ref().and_then(|it| build_nat_guard_chain(&it.policy, &inputs.table));
-            let script =
-                boot_table::build_script(&inputs.table, nat_guard.as_deref(), host_chains.as_deref());
-            match update_file(file, Some(&script)) {
-                // A standalone node without `services` may run on a read-only file system.
-                Err(message) if host_chains.is_none() && !file.exists() => {
-                    tracing::warn!("{message}");
-                    Ok(())
-                }
-                result => result,
-            }
-        });
-        saved = result.is_ok().then_some(inputs);
-        match result {
-            Ok(()) => problems.mark_resolved(Condition::ServicesNotSaved),
-            Err(message) => {
-                problems.report(Condition::ServicesNotSaved, message);
-                tokio::time::sleep(RETRY_DELAY).await;
-            }
-        }
+        result => result,
     }
 }
 
@@ -126,23 +138,42 @@ fn owns_default_directory(cluster_directory: &Path, systemd_directories: Option<
         || systemd_directories.is_some_and(|paths| std::env::split_paths(paths).any(|path| path == default))
 }
 
-fn collect_address_selected_ports(core: &NodeCore) -> Vec<AddressSelectedPort> {
-    let update = core.kernel_mirror.subscribe_updates().borrow().clone();
-    let ports = core.config.ports.iter().enumerate().filter_map(|(i, port)| {
-        let selector: IpNet = match &port.selector {
-            InterfaceSelector::Interface(_) => return None,
-            InterfaceSelector::Address(address) => IpNet::from(*address),
-            InterfaceSelector::Prefix(prefix) => *prefix,
+fn collect_saved_inputs(
+    core: &NodeCore,
+    memory: &mut PortMemory,
+    policy: Option<&ActivePolicy>,
+) -> SavedInputs {
+    let (mut ports, mut address_selected_ports) = (Vec::new(), Vec::new());
+    for (index, port) in core.config.ports.iter().enumerate() {
+        let record = memory.record_mut(port);
+        let last = record.interface.as_ref();
+        let last_name: Option<&String> = last.map(|it| &it.name);
+        let (name, selector): (Option<&String>, Option<IpNet>) = match &port.selector {
+            InterfaceSelector::Interface(name) => (Some(name), None),
+            InterfaceSelector::Address(address) => (last_name, Some(IpNet::from(*address))),
+            InterfaceSelector::Prefix(prefix) => (last_name, Some(*prefix)),
         };
-        let state = update.forwarding_state.ports.get(i);
-        Some(AddressSelectedPort {
-            zone: port.zone.clone(),
+        let addresses = last.map(|it| it.addresses.clone()).unwrap_or_default();
+        address_selected_ports.extend(selector.map(|selector| AddressSelectedPort {
+            index,
             selector,
-            interface: state.and_then(|state| state.link.as_ref()).map(|link| link.name.clone()),
-            addresses: state.iter().flat_map(|state| &state.addresses).map(IpNet::addr).collect(),
-        })
-    });
-    ports.collect()
+            addresses,
+        }));
+        ports.push(PortRules {
+            zone: port.zone.clone(),
+            interfaces: name.and_then(|it| InterfaceMatch::by_name(it)).into_iter().collect(),
+            masters: last.and_then(|it| InterfaceMatch::by_name(it.master.as_ref()?)).into_iter().collect(),
+            services: record.services_or_default(),
+            accepts_advertisements: record.accepts_advertisements(port),
+        });
+    }
+    let table = NftTableInputs {
+        ports,
+        member_addresses: member_addresses(core),
+        node_ports: node_ports(core),
+        ..NftTableInputs::default()
+    };
+    SavedInputs { policy_sha256: policy.map(|it| it.sha256), table, address_selected_ports }
 }
 
 /// Replaces the file with `script`, or deletes it if `script` is `None`. The error is a message for the

@@ -128,6 +128,7 @@ fn port_binding(number: u8) -> PortZoneBinding {
         selector: InterfaceSelector::Interface(format!("a{number}")),
         partial_checksums: PartialChecksumsConfig::Auto,
         hook: Default::default(),
+        accept_ra: None,
     };
     PortZoneBinding { id: PortId(number), config, zone: Some(ZoneId(0)) }
 }

@@ -49,6 +49,7 @@ fn advise(histories: &BTreeMap<NodeId, PeerHistory>, peers: &[PeerHealth]) -> St
          {name} now, and nothing else is needed. To keep the state of {name}, wait until it forwards the traffic, and \
          stop this daemon. Then run `tidegate cluster recover --force` there, or `tidegate cluster remove` if it has \
          a quorum. To keep this node's state, undrain it if it is drained, and run `tidegate cluster recover --force` \
-         here. Finally, move the other member's cluster directory aside, and join it again with a new token"
+         here. Finally, move the other member's cluster directory aside, copy its `services*` files into a new one, \
+         and join it again with a new token"
     )
 }

@@ -34,8 +34,8 @@ pub enum MemberOpenError {
     /// The Raft store is not the one that this member joined with.
     #[error(
         "the Raft store in {} is not the one this node joined with (it was wiped or replaced). Remove this \
-         node by running `tidegate cluster remove` on another node. Then move that directory aside and join \
-         again", .0.display()
+         node by running `tidegate cluster remove` on another node. Then move that directory aside, copy any \
+         `services*` files into a new one, and join again", .0.display()
     )]
     WipedStore(PathBuf),
     /// A socket cannot be bound to the address.
@@ -226,13 +226,14 @@ impl std::fmt::Display for MembershipState {
             MembershipState::Member => f.write_str("member"),
             MembershipState::Removed { .. } => f.write_str(
                 "this node was removed from the cluster and denies all traffic. Move its cluster directory \
-                 aside and join again with a new token",
+                 aside, copy any `services*` files into a new one, and join again with a new token",
             ),
             MembershipState::Fenced { own_generation, cluster_generation } => write!(
                 f,
                 "this node is fenced (excluded) and denies all traffic, because `tidegate cluster recover` \
                  rebuilt the cluster without it (recovery generation {cluster_generation}; this node has {own_generation}). Move \
-                 this node's cluster directory aside and join again with a new token"
+                 this node's cluster directory aside, copy any `services*` files into a new one, and join again \
+                 with a new token"
             ),
             MembershipState::StoreFailed { message, .. } => {
                 write!(f, "Raft has stopped on this node: {message}")

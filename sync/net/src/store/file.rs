@@ -42,7 +42,8 @@ pub fn suggested_fix(error: &StoreError) -> &'static str {
         StoreError::Io(_) => "check the disk, then restart the daemon",
         StoreError::Corrupt(_) => {
             "remove this node (run `tidegate cluster remove` on another node), move its cluster directory \
-             (`cluster.directory` in node.toml) aside, and join again with a new token"
+             (`cluster.directory` in node.toml) aside, copy any `services*` files into a new one, and join again \
+             with a new token"
         }
     }
 }

@@ -12,6 +12,7 @@ mod mixed_traffic;
 mod named_limits;
 mod nat_port_share;
 mod network;
+mod peer_access;
 mod prediction;
 mod readmission;
 mod restored_in_cluster;

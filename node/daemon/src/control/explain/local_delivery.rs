@@ -2,15 +2,14 @@
 //! is listening.
 
 use crate::node::Node;
-use crate::services::matching::NodePorts;
-use crate::services::{node_ports, virtual_services};
-use std::collections::BTreeSet;
+use crate::services::{member_addresses, node_ports, virtual_services};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_config::local_sockets::list_sockets;
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_netlink::{ForwardingState, OwnPacketPath};
-use tidegate_rules::{PolicyFile, ServiceEndpoint, ZoneService};
+use tidegate_rules::{NodePorts, PolicyFile, ServiceEndpoint, ServiceList};
 
 /// The node-local state that determines what happens to a flow addressed to this node.
 #[derive(Default)]
@@ -19,6 +18,8 @@ pub(super) struct LocalDeliveryState {
     pub(super) has_listener: bool,
     pub(super) ports: NodePorts,
     pub(super) member_addresses: BTreeSet<IpAddr>,
+    /// The lists of the ports for which the policy has none, by port name.
+    pub(super) kept_services: BTreeMap<String, Arc<ServiceList>>,
     /// The path of the node's own packets to the flow's source.
     pub(super) path_to_source: OwnPacketPath,
     /// The path of the node's own packets to the flow's destination.
@@ -43,14 +44,6 @@ pub(super) enum ServiceVerdict<'a> {
 
 impl LocalDeliveryState {
     pub(super) fn new(node: &Node, file: &PolicyFile, flow: &Tuple) -> LocalDeliveryState {
-        let mut member_addresses: BTreeSet<IpAddr> = BTreeSet::new();
-        if let Some(cluster) = node.core.membership.cluster() {
-            for (id, member) in &cluster.subscribe_state().borrow().members {
-                if *id != cluster.local_node_id() {
-                    member_addresses.extend(member.addresses.iter().map(|address| address.ip()));
-                }
-            }
-        }
         let kernel: Arc<ForwardingState> =
             node.core.kernel_mirror.subscribe_updates().borrow().forwarding_state.clone();
         let local =
@@ -62,61 +55,43 @@ impl LocalDeliveryState {
                 ..*flow
             })),
             ports: node_ports(&node.core),
-            member_addresses,
+            member_addresses: member_addresses(&node.core),
+            kept_services: node.zone_services_status.kept_services(&node.core),
             path_to_source: kernel.unreachable_routes.path_to(flow.src.to_ip()),
             path_to_destination: kernel.unreachable_routes.path_to(flow.dst.to_ip()),
             is_services_filter_unenforced: node.zone_services_status.enforcement_error().is_some(),
         }
     }
 
-    /// Evaluates the `services` list of `zone` for the flow.
+    /// Evaluates a port's `services` list for the flow.
     pub(super) fn evaluate_zone_services<'a>(
         &self,
-        file: &'a PolicyFile,
-        zone: &str,
+        services: Option<&'a ServiceList>,
         flow: &Tuple,
     ) -> ServiceVerdict<'a> {
-        let Some(services) = zone_services(file, zone).filter(|_| !self.is_services_filter_unenforced) else {
-            return ServiceVerdict::Unrestricted;
-        };
-        let source = flow.src.to_ip();
-        let is_to_link_local = matches!(flow.dst.to_ip(), IpAddr::V6(it) if it.is_unicast_link_local());
-        let is_dhcp_reply = flow.protocol == proto::UDP
-            && matches!(
-                (flow.src_port, flow.dst_port, is_to_link_local),
-                (67, 68, _) | (547, 546, _) | (_, 546, true)
-            );
-        if self.ports.is_cluster_traffic(flow) && self.member_addresses.contains(&source) || is_dhcp_reply {
-            return ServiceVerdict::AlwaysAllowed;
+        match services.filter(|_| !self.is_services_filter_unenforced) {
+            None => ServiceVerdict::Unrestricted,
+            Some(_) if self.ports.is_always_permitted(flow, &self.member_addresses) => {
+                ServiceVerdict::AlwaysAllowed
+            }
+            Some(services) => self.evaluate_list(services, flow),
         }
-        self.evaluate_list(file, services, flow)
     }
 
-    /// Evaluates the `services` list of `zone` for a flow from a VPN tunnel, which reaches only listed services.
+    /// Evaluates a zone's `services` list for a flow from a VPN tunnel, which reaches only listed services.
     pub(super) fn evaluate_tunnel_services<'a>(
         &self,
-        file: &'a PolicyFile,
-        zone: &str,
+        services: Option<&'a ServiceList>,
         flow: &Tuple,
     ) -> ServiceVerdict<'a> {
-        zone_services(file, zone)
-            .map_or(ServiceVerdict::NoListForTunnel, |it| self.evaluate_list(file, it, flow))
+        services.map_or(ServiceVerdict::NoListForTunnel, |it| self.evaluate_list(it, flow))
     }
 
-    fn evaluate_list<'a>(
-        &self,
-        file: &'a PolicyFile,
-        services: &[ZoneService],
-        flow: &Tuple,
-    ) -> ServiceVerdict<'a> {
-        self.ports.find_permitting_service(file, services, flow).map_or(ServiceVerdict::Refused, |service| {
-            ServiceVerdict::AllowedBy(file.service_name(service.service_ref))
-        })
+    fn evaluate_list<'a>(&self, services: &'a ServiceList, flow: &Tuple) -> ServiceVerdict<'a> {
+        services
+            .find_permitting(&self.ports, flow)
+            .map_or(ServiceVerdict::Refused, |it| ServiceVerdict::AllowedBy(&it.name))
     }
-}
-
-fn zone_services<'a>(file: &'a PolicyFile, zone: &str) -> Option<&'a [ZoneService]> {
-    file.zones.iter().find(|it| *it.name == *zone)?.permitted_host_services.as_deref()
 }
 
 /// Returns true if `/proc/net` lists a socket that would accept the flow.
@@ -143,7 +118,9 @@ mod tests {
         let policy = "[[zone]]\nname = \"lan\"\nservices = [\"metrics\", { service = \"ssh\", source = [\"10.0.0.7\"] }]\n\
                       [[zone]]\nname = \"wan\"\n[[rule]]\nname = \"r\"\nfrom = \"lan\"\nto = \"wan\"\nsource = [\"any\"]\n\
                       destination = [\"any\"]\napplication = [\"any\"]\naction = \"permit\"\n";
-        let file = tidegate_policy::check(policy, "p").parsed_policy.unwrap();
+        let file = tidegate_policy::check_committed_policy(policy, "p").parsed_policy.unwrap();
+        let lan = ServiceList::resolve(&file, file.zones[0].permitted_host_services.as_ref().unwrap());
+        let list = |zone| (zone == "lan").then_some(&lan);
         let local_state = LocalDeliveryState {
             ports: NodePorts { cluster_udp_ports: [7400, 7401].into(), metrics_port: Some(9477) },
             member_addresses: ["10.0.0.2".parse().unwrap()].into(),
@@ -159,21 +136,21 @@ mod tests {
             ("wan", proto::TCP, "10.0.0.8", 22, ServiceVerdict::Unrestricted),
         ] {
             let flow = test_flow(protocol, source, SocketAddr::new("10.0.0.1".parse().unwrap(), port));
-            assert_eq!(local_state.evaluate_zone_services(&file, zone, &flow), expected, "{zone} {flow:?}");
+            assert_eq!(local_state.evaluate_zone_services(list(zone), &flow), expected, "{zone} {flow:?}");
         }
         let ssh = test_flow(proto::TCP, "10.0.0.8", "10.0.0.1:22".parse().unwrap());
         let unenforced =
             LocalDeliveryState { is_services_filter_unenforced: true, ..LocalDeliveryState::default() };
         assert_eq!(
-            unenforced.evaluate_zone_services(&file, "lan", &ssh),
+            unenforced.evaluate_zone_services(list("lan"), &ssh),
             ServiceVerdict::Unrestricted,
             "`nft` is missing"
         );
         // Tunnels fail closed, and have no traffic that is always allowed.
-        assert_eq!(unenforced.evaluate_tunnel_services(&file, "lan", &ssh), ServiceVerdict::Refused);
-        assert_eq!(local_state.evaluate_tunnel_services(&file, "wan", &ssh), ServiceVerdict::NoListForTunnel);
+        assert_eq!(unenforced.evaluate_tunnel_services(list("lan"), &ssh), ServiceVerdict::Refused);
+        assert_eq!(local_state.evaluate_tunnel_services(list("wan"), &ssh), ServiceVerdict::NoListForTunnel);
         let heartbeat = test_flow(proto::UDP, "10.0.0.2", "10.0.0.1:7401".parse().unwrap());
-        assert_eq!(local_state.evaluate_tunnel_services(&file, "lan", &heartbeat), ServiceVerdict::Refused);
+        assert_eq!(local_state.evaluate_tunnel_services(list("lan"), &heartbeat), ServiceVerdict::Refused);
     }
 
     /// Fails if a wildcard or dual-stack listener is missed, or if a closed socket is found.

@@ -86,6 +86,7 @@ async fn policy_applied_on_one_node_reaches_both() {
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: false,
+        allow_missing_services: false,
     };
     let applied: PolicyChangeResponse = b.client.query(request::ApplyPolicy, &apply).await.unwrap();
     assert_eq!((applied.revision, applied.unchanged), (2, false));

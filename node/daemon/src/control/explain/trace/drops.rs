@@ -46,6 +46,12 @@ impl FlowTracer<'_> {
                      source address is forged, or a route is missing"
                 ),
             ),
+            DropReason::PeerService => (
+                "services",
+                format!(
+                    "{dst} belongs to another node, and no entry in the `services` list of zone {zone} allows this traffic from {src}"
+                ),
+            ),
             DropReason::NoZone => {
                 ("zones", format!("egress interface {port} is not in any zone, so the packet is dropped"))
             }

@@ -55,19 +55,17 @@ impl FlowTracer<'_> {
         let zone = port
             .and_then(|port| self.routes.host_zone(port, tuple.src))
             .filter(|zone| self.is_policy_zone(*zone));
+        let kept = port
+            .filter(|port| port.id != TUNNEL_PORT)
+            .and_then(|port| self.local_delivery_state.kept_services.get(&*port.name));
+        let services = kept.or_else(|| self.policy.zone_services(zone?)).map(|it| &**it);
         let zone = zone.map(|zone| self.names.zone_name(zone));
         match (port, zone) {
             (Some(port), Some(zone)) => {
                 steps.add_step("comes_in", format!("interface {}, zone {zone}", port.name))
             }
             (Some(port), None) => {
-                steps.add_step(
-                    "comes_in",
-                    format!(
-                        "interface {} is not in any zone, so no `services` list restricts access",
-                        port.name
-                    ),
-                );
+                steps.add_step("comes_in", format!("interface {} is not in any zone", port.name))
             }
             (None, _) => steps.add_step(
                 "comes_in",
@@ -90,10 +88,15 @@ impl FlowTracer<'_> {
             return stopped;
         }
         let is_from_tunnel: bool = port.is_some_and(|port| port.id == TUNNEL_PORT);
-        if let Some(zone) = zone {
+        if zone.is_some() || kept.is_some() {
+            let list: String = match kept {
+                Some(_) => "the `services` list that the interface has kept".to_owned(),
+                None => format!("the `services` list of zone {}", zone.unwrap_or_default()),
+            };
+            let zone: &str = zone.unwrap_or("unknown");
             let verdict: ServiceVerdict<'_> = match is_from_tunnel {
-                true => self.local_delivery_state.evaluate_tunnel_services(self.policy_file, zone, tuple),
-                false => self.local_delivery_state.evaluate_zone_services(self.policy_file, zone, tuple),
+                true => self.local_delivery_state.evaluate_tunnel_services(services, tuple),
+                false => self.local_delivery_state.evaluate_zone_services(services, tuple),
             };
             match verdict {
                 ServiceVerdict::NoListForTunnel => {
@@ -110,16 +113,10 @@ impl FlowTracer<'_> {
                     "cluster traffic from other members is always allowed, and so are DHCP replies",
                 ),
                 ServiceVerdict::AllowedBy(service) => {
-                    steps.add_step(
-                        "services",
-                        format!("allowed by `{service}` in the `services` list of zone {zone}"),
-                    );
+                    steps.add_step("services", format!("allowed by `{service}` in {list}"));
                 }
                 ServiceVerdict::Refused => {
-                    let description = format!(
-                        "no entry in the `services` list of zone {zone} allows this traffic from {}",
-                        tuple.src
-                    );
+                    let description = format!("no entry in {list} allows this traffic from {}", tuple.src);
                     steps.add_failed_step("services", description);
                     return steps.finish_dropped("service");
                 }
