@@ -4,13 +4,14 @@ use crate::check;
 use tidegate_rules::timeouts::AgeoutCutoff;
 use tidegate_rules::{AgingSettings, EarlyAgeoutScope, PolicyFile};
 
+/// The zone `tunnel` needs no `services`, which would raise the format that the policy needs.
 const ZONE_AND_RULE: &str = "
 [[zone]]
-name = \"a\"
+name = \"tunnel\"
 [[rule]]
 name = \"r\"
-from = \"a\"
-to = \"a\"
+from = \"tunnel\"
+to = \"tunnel\"
 source = \"any\"
 destination = \"any\"
 application = \"any\"

@@ -3,7 +3,8 @@
 use super::*;
 
 /// A valid policy with two zones, to which tests add one mistake.
-pub(super) const TWO_ZONES: &str = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
+pub(super) const TWO_ZONES: &str =
+    "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
 
 /// A rule that permits all traffic from `a` to `b`.
 pub(super) const PERMIT_ALL_RULE: &str = "[[rule]]\nname = \"all\"\nfrom = \"a\"\nto = \"b\"\nsource = \"any\"\n\
@@ -46,6 +47,7 @@ udp = "30m"
 tpc = 4
 [[zone]]
 name = "trust"
+services = ["any"]
 [[address_set]]
 name = "lan"
 prefixes = ["10.0.0.1/24", "::ffff:10.0.0.0/120"]
@@ -70,23 +72,23 @@ p.toml:6:7: error: `udp` in [timeouts] is the string `30m`, not an integer from 
   help: times are in seconds: write 1800
 p.toml:7:1: error: unknown key `tpc` in [timeouts]
   help: did you mean `tcp`?
-p.toml:12:13: error: `10.0.0.1/24` has host bits set
+p.toml:13:13: error: `10.0.0.1/24` has host bits set
   help: write 10.0.0.0/24 for the prefix, or 10.0.0.1 for the address
-p.toml:12:28: error: `::ffff:10.0.0.0/120` is an IPv4 address written as IPv6
+p.toml:13:28: error: `::ffff:10.0.0.0/120` is an IPv4 address written as IPv6
   help: write the IPv4 address: 10.0.0.0
-p.toml:16:6: error: there is no zone `turst`
+p.toml:17:6: error: there is no zone `turst`
   help: did you mean \"trust\"?
-p.toml:17:11: error: `10.0.0.300` is not an address or a prefix
+p.toml:18:11: error: `10.0.0.300` is not an address or a prefix
   help: write 192.0.2.0/24, 192.0.2.1, 2001:db8::/32 or 2001:db8::1
-p.toml:17:25: error: there is no address set `lna`
+p.toml:18:25: error: there is no address set `lna`
   help: did you mean \"lan\"?
-p.toml:18:15: error: `destination` in rule `r` is empty
+p.toml:19:15: error: `destination` in rule `r` is empty
   help: add at least one entry
-p.toml:19:16: error: there is no application `htp`
+p.toml:20:16: error: there is no application `htp`
   help: did you mean \"http\"?
-p.toml:19:23: error: an element of `application` in rule `r` is an integer, not a string
+p.toml:20:23: error: an element of `application` in rule `r` is an integer, not a string
   help: put it in quotes
-p.toml:20:10: error: `allow` is not an action
+p.toml:21:10: error: `allow` is not an action
   help: write \"permit\"
 ";
     assert_eq!(format_diagnostics(&report), expected);
@@ -119,7 +121,8 @@ fn j7_tcp_check_requires_its_dependency() {
 fn j7_tcp_rst_requires_permit() {
     let rule_toml = |action: &str| {
         format!(
-            "[[zone]]\nname = \"a\"\n[[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"a\"\nsource = \"any\"\n\
+            "[[zone]]\nname = \"a\"\nservices = ['any']\n\
+             [[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"a\"\nsource = \"any\"\n\
              destination = \"any\"\napplication = \"any\"\naction = \"{action}\"\ntcp_rst = true\n"
         )
     };
@@ -127,12 +130,12 @@ fn j7_tcp_rst_requires_permit() {
     for action in ["deny", "reject"] {
         assert_eq!(
             errors(&rule_toml(action)),
-            ["11:11 `tcp_rst` in rule `r` is only valid with action = \"permit\""]
+            ["12:11 `tcp_rst` in rule `r` is only valid with action = \"permit\""]
         );
     }
     let unchecked = |action| errors(&rule_toml(action).replace("tcp_rst = true", "tcp_checks = false"));
     assert_eq!(unchecked("permit"), [""; 0]);
-    assert_eq!(unchecked("deny"), ["11:14 `tcp_checks` in rule `r` is only valid with action = \"permit\""]);
+    assert_eq!(unchecked("deny"), ["12:14 `tcp_checks` in rule `r` is only valid with action = \"permit\""]);
 }
 
 /// Fails if a key that is reserved for a later version is silently accepted, or reported as a typo.
@@ -166,20 +169,20 @@ fn j12_alg_is_checked() {
 /// Fails if an invalid, reserved, predefined or duplicate name is accepted.
 #[test]
 fn j1_j3_names_are_checked() {
-    let zone = |name: &str| format!("[[zone]]\nname = \"{name}\"\n");
+    let zone = |name: &str| format!("[[zone]]\nname = \"{name}\"\nservices = ['any']\n");
     for bad in ["", "-x", ".x", "a b", "a/b", "ä", "any", &"x".repeat(64)] {
         assert_eq!(errors(&zone(bad)).len(), 1, "{bad:?}");
     }
     for good in ["x", "_x", "1", "a.b-c_d", &"x".repeat(63)] {
         assert_eq!(errors(&zone(good)), [""; 0], "{good:?}");
     }
-    assert_eq!(errors(&zone("a").repeat(2)), ["4:8 zone `a` is already defined on line 2"]);
+    assert_eq!(errors(&zone("a").repeat(2)), ["5:8 zone `a` is already defined on line 2"]);
     let app = "[[application]]\nname = \"http\"\nprotocol = \"tcp\"\n";
     assert_eq!(errors(app), ["1:1 `http` is a predefined application and cannot be redefined"]);
     let set = "[[address_set]]\nname = \"10.0.0.1\"\nprefixes = [\"10.0.0.1\"]\n";
     assert!(errors(set)[0].contains("would be mistaken for an IP address"));
     let twice = format!("{TWO_ZONES}{PERMIT_ALL_RULE}{PERMIT_ALL_RULE}");
-    assert_eq!(errors(&twice), ["14:8 rule `all` from `a` to `b` is already defined on line 6"]);
+    assert_eq!(errors(&twice), ["16:8 rule `all` from `a` to `b` is already defined on line 8"]);
     let elsewhere =
         format!("{TWO_ZONES}{PERMIT_ALL_RULE}{}", PERMIT_ALL_RULE.replace("to = \"b\"", "to = \"a\""));
     assert_eq!(errors(&elsewhere), [""; 0]);
@@ -203,13 +206,13 @@ fn wrong_value_types_are_reported() {
         ("tcp = 1", "`tcp` is an integer, not a table"),
         ("rule = 1", "`rule` is an integer, not a list of tables"),
         ("rule = [1]", "an element of `rule` is an integer, not a table"),
-        ("[zone]\nname = \"a\"", "`zone` is a table, not a list of tables"),
+        ("[zone]\nname = \"a\"\nservices = []", "`zone` is a table, not a list of tables"),
         ("[tcp]\nsyn_check = 1", "`syn_check` in [tcp] is an integer, not true or false"),
         ("[timeouts]\ntcp = 1.5", "is a floating-point number, not an integer"),
         ("[timeouts]\ntcp = 1979-05-27", "is a date or time, not an integer"),
         ("[timeouts]\ntcp = 99999999999999999999999", "out of range"),
         ("[tcp]\ntime_wait = \"Ageout\"", "is the string `Ageout`, not an integer from 2 to 600 or"),
-        ("[[zone]]\nname = 3", "`name` in [[zone]] is an integer, not a string"),
+        ("[[zone]]\nname = 3\nservices = []", "`name` in [[zone]] is an integer, not a string"),
         ("[session_ttl]\ndefault = \"Never\"", "has the invalid value `Never`"),
     ] {
         let found = errors(text);
@@ -220,11 +223,12 @@ fn wrong_value_types_are_reported() {
 /// Fails if the input size limits are not enforced.
 #[test]
 fn size_limits_are_enforced() {
-    let zones: String = (0..1025).map(|i| format!("[[zone]]\nname = \"z{i}\"\n")).collect();
-    assert_eq!(errors(&zones), ["2049:1 the policy has more than 1024 [[zone]] tables"]);
+    let zones: String =
+        (0..1025).map(|i| format!("[[zone]]\nname = \"z{i}\"\nservices = ['any']\n")).collect();
+    assert_eq!(errors(&zones), ["3073:1 the policy has more than 1024 [[zone]] tables"]);
     let ports: String = (0..4097).map(|i| format!("[[session_ttl.port]]\nid = {i}\n")).collect();
     assert_eq!(errors(&ports), ["8193:1 the policy has more than 4096 [[session_ttl.port]] entries"]);
-    let long = format!("[[zone]]\nname = \"a\"\ndescription = \"{}\"\n", "x".repeat(256));
+    let long = format!("[[zone]]\nname = \"a\"\nservices = ['any']\ndescription = \"{}\"\n", "x".repeat(256));
     assert!(errors(&long)[0].contains("too long"));
     let big = " ".repeat(crate::FILE_BYTES_MAX + 1);
     assert!(errors(&big)[0].contains("at most"));
@@ -286,13 +290,14 @@ fn f4_overlap_warning_names_winning_entry() {
 #[test]
 fn unused_and_redundant_settings_warn() {
     let with_unused_objects = format!(
-        "{TWO_ZONES}[[zone]]\nname = \"c\"\n[[address_set]]\nname = \"s\"\nprefixes = \"10.0.0.0/8\"\n\
+        "{TWO_ZONES}[[zone]]\nname = \"c\"\nservices = ['any']\n\
+         [[address_set]]\nname = \"s\"\nprefixes = \"10.0.0.0/8\"\n\
          [[application]]\nname = \"x\"\nprotocol = 6\n{PERMIT_ALL_RULE}"
     );
     let found = warnings(&with_unused_objects);
-    assert!(found[0].starts_with("5 no rule uses the zone `c`"), "{found:?}");
-    assert_eq!(found[1], "7 no rule uses the address set `s`");
-    assert_eq!(found[2], "10 no rule uses the application `x`");
+    assert!(found[0].starts_with("7 no rule uses the zone `c`"), "{found:?}");
+    assert_eq!(found[1], "10 no rule uses the address set `s`");
+    assert_eq!(found[2], "13 no rule uses the application `x`");
     assert_eq!(found.len(), 3);
     assert_eq!(warnings(TWO_ZONES), ["1 the policy has no rules: all forwarded traffic is denied"]);
     let redundant_rule = rule_toml("r", "[\"any\", \"10.0.0.0/8\"]", "[\"any\", \"ssh\", \"any\"]", "");
@@ -316,7 +321,7 @@ fn shadow_warning_names_covering_rule() {
     let report = check(&text, "p");
     assert_eq!(
         format_diagnostics(&report),
-        "p:14:1: warning: rule `narrow` never matches: it is shadowed by rule `wide` on line 5\n  help: \
+        "p:16:1: warning: rule `narrow` never matches: it is shadowed by rule `wide` on line 7\n  help: \
          move the shadowed rule before `wide`, or remove it\n"
     );
     // Neither a disabled rule nor a broader rule that comes later shadows another rule.

@@ -215,7 +215,7 @@ fn balance_rejects_what_cannot_work() {
         ("[replication]\nprotocols = ['tcp']", "protocols"),
         (rule, "rule `r`"),
         (
-            "[[zone]]\nname = 'z'\n[[source_nat]]\nname = 'n'\nto = 'z'\naddress = 'interface'",
+            "[[zone]]\nname = 'z'\nservices = ['any']\n[[source_nat]]\nname = 'n'\nto = 'z'\naddress = 'interface'",
             "source_nat `n`",
         ),
         ("[[group]]\nid = 2\naddresses.inside = '10.0.2.2'\nbalance = 'inside'", "already balanced"),

@@ -100,7 +100,7 @@ fn malformed_rates_are_rejected() {
 /// Fails if a mistake is accepted, is reported more than once, or lacks its location or fix.
 #[test]
 fn limit_mistakes_have_location_and_fix() {
-    let zone = |line: &str| format!("[[zone]]\nname = \"a\"\n{line}\n{}", limit_toml(""));
+    let zone = |line: &str| format!("[[zone]]\nname = \"a\"\n{line}\nservices = ['any']\n{}", limit_toml(""));
     for (text, expected) in [
         (zone("limit = \"pubilc\""), "3:9 there is no limit `pubilc` | did you mean \"public\"?"),
         (zone("limit = \"None\""), "3:9 there is no limit `None` | did you mean \"none\"?"),
@@ -108,7 +108,7 @@ fn limit_mistakes_have_location_and_fix() {
         (zone("reverse_path = \"strict\""), "3:16 `reverse_path` in zone `a` is the string `strict`"),
         (
             format!("{TWO_ZONES}{PERMIT_ALL_RULE}limit = \"guests\"\n"),
-            "13:9 there is no limit `guests` | declare it as [[limit]]",
+            "15:9 there is no limit `guests` | declare it as [[limit]]",
         ),
         (limit_toml("").repeat(2), "5:8 limit `public` is already defined on line 2 | choose another name"),
         ("[[limit]]\nname = \"none\"\n".to_owned(), "2:8 `none` is reserved"),
@@ -170,7 +170,7 @@ fn ineffective_limits_cause_warnings() {
     }
     // The key before the rule's header belongs to the last zone.
     assert_eq!(warnings("syn_flood = 1", &format!("limit = \"public\"\n{PERMIT_ALL_RULE}")), [""; 0]);
-    let no_effect = "16:9 `limit` in rule `all` has no effect without action = \"permit\"";
+    let no_effect = "18:9 `limit` in rule `all` has no effect without action = \"permit\"";
     for (limit_line, rule, expected) in [
         ("syn_flood = 1", PERMIT_ALL_RULE.to_owned(), "1:1 no zone or rule uses the limit `public`"),
         ("sessions_per_source = 0", limited_rule.clone(), "1:1 the limit `public` limits nothing"),
@@ -195,9 +195,9 @@ fn rule_limit_replaces_source_zone_limit() {
     let objects = r#"
         limit = [{ name = "of-zone", syn_flood = 1 }, { name = "of-rule", syn_flood = 2 }]
         zone = [
-            { name = "a", limit = "of-zone", reverse_path = true },
-            { name = "b" },
-            { name = "c", limit = "none" },
+            { name = "a", services = ["any"], limit = "of-zone", reverse_path = true },
+            { name = "b", services = ["any"] },
+            { name = "c", services = ["any"], limit = "none" },
         ]
     "#;
     let rules = [rule("http", ""), rule("https", "limit = \"of-rule\""), rule("ssh", "limit = \"none\"")];

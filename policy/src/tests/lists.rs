@@ -7,7 +7,7 @@ use tidegate_rules::names::NameRegistry;
 use tidegate_rules::{Action, AddressListSnapshot, AddressRanges, compile};
 
 const POLICY: &str = r#"
-zone = [{ name = "a" }]
+zone = [{ name = "a", services = ["any"] }]
 address_list = [{ name = "bad" }, { name = "mirrors", dns = "10.0.2.53" }]
 address_set = [{ name = "own", prefixes = "10.9.0.0/16" }]
 rule = [
@@ -56,7 +56,8 @@ fn rules_match_current_list_contents() {
 /// Fails if a list can open the node's own services, or if NAT treats a list as `any`.
 #[test]
 fn only_rules_may_reference_lists() {
-    let services = POLICY.replace(r#""a" }]"#, r#""a", services = [{ service = "ssh", source = "bad" }] }]"#);
+    let services =
+        POLICY.replace(r#"services = ["any"]"#, r#"services = [{ service = "ssh", source = "bad" }]"#);
     let nat = format!(
         r#"{POLICY}source_nat = [{{ name = "n", from = "a", to = "a", source = "bad", address = "keep" }}]"#
     );

@@ -15,7 +15,8 @@ fn errors(text: &str) -> Vec<String> {
 /// Fails if a syntax error hides other errors, or is reported twice.
 #[test]
 fn syntax_errors_do_not_hide_other_errors() {
-    let text = "[timeouts]\ntcp = 30m\nudp = 0\n[zone]\nname = \"a\",\n[zone]\nname = \u{201c}b\u{201d}\n[[rule]]\n\
+    let text = "[timeouts]\ntcp = 30m\nudp = 0\n[zone]\nname = \"a\",\nservices = []\n\
+                [zone]\nname = \u{201c}b\u{201d}\nservices = []\n[[rule]]\n\
                 name = \"r\"\nfrom = \"a\"\nto = \"b\"\nsource = any\ndestination = \"any\"\napplication = \"htp\"\n\
                 action = \"permit\"\nlog = yes\n[timeouts]\nicmp = 5\n";
     assert_eq!(
@@ -27,11 +28,11 @@ fn syntax_errors_do_not_hide_other_errors() {
             "4:1 `[zone]` needs double brackets, because it is an array of tables | write each entry as \
              [[zone]]",
             "5:11 unexpected comma at the end of the line | remove the comma",
-            "7:8 typographic quotes and backticks are not valid in TOML | write \"b\"",
-            "12:10 `any` is an unquoted string | write \"any\"",
-            "14:15 there is no application `htp` | did you mean \"http\"?",
-            "16:7 `yes` is not a TOML boolean | write true",
-            "17:1 [timeouts] is already defined on line 1 | move these keys to the first definition, and \
+            "8:8 typographic quotes and backticks are not valid in TOML | write \"b\"",
+            "14:10 `any` is an unquoted string | write \"any\"",
+            "16:15 there is no application `htp` | did you mean \"http\"?",
+            "18:7 `yes` is not a TOML boolean | write true",
+            "19:1 [timeouts] is already defined on line 1 | move these keys to the first definition, and \
              remove this header",
         ]
     );
@@ -42,13 +43,13 @@ fn syntax_errors_do_not_hide_other_errors() {
 fn unparsable_value_is_not_reported_missing() {
     let text = format!("{TWO_ZONES}{PERMIT_ALL_RULE}").replace("name = \"b\"", "name \"b\" \"c\"");
     let found = errors(&text);
-    assert!(found.len() == 1 && found[0].starts_with("4:"), "{found:?}");
+    assert!(found.len() == 1 && found[0].starts_with("5:"), "{found:?}");
 }
 
 /// Fails if a header with single instead of double brackets hides the errors in its table.
 #[test]
 fn single_bracket_table_is_still_checked() {
-    let found = errors("[zone]\nname = \"a b\"\n");
+    let found = errors("[zone]\nname = \"a b\"\nservices = []\n");
     assert!(found.len() == 2 && found[0].ends_with("write each entry as [[zone]]"), "{found:?}");
 }
 
@@ -65,7 +66,7 @@ fn foreign_address_notations_get_suggestions() {
         let expected =
             format!("{} is not an address or a prefix | {help}", crate::location::quote_for_message(input));
         let rule = PERMIT_ALL_RULE.replace("source = \"any\"", &format!("source = {input:?}"));
-        assert_eq!(errors(&format!("{TWO_ZONES}{rule}")), [format!("9:10 {expected}")]);
+        assert_eq!(errors(&format!("{TWO_ZONES}{rule}")), [format!("11:10 {expected}")]);
         let set = format!("[[address_set]]\nname = \"s\"\nprefixes = [{input:?}]\n");
         assert_eq!(errors(&set), [format!("3:13 {expected}")]);
     }

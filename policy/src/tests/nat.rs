@@ -4,7 +4,8 @@ use super::*;
 use tidegate_rules::SourceNatAddress;
 use tidegate_rules::addr::proto;
 
-const TWO_ZONES: &str = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
+const TWO_ZONES: &str =
+    "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
 const SOURCE_NAT_TABLES: &str = r#"
 [[group]]
 id = 1
@@ -70,11 +71,11 @@ fn nat_errors_suggest_fixes() {
         (
             "[[source_nat]]\nname = \"x\"\nfrom = \"c\"\naddress = \"keep\"",
             "there is no zone `c`",
-            "declare it: [[zone]] name = \"c\"",
+            "declare it: [[zone]] name = \"c\", services = []",
         ),
         (
             "[[nat_pool]]\nname = \"p\"\naddresses = [\"192.0.2.0/30\", \"192.0.2.2\"]",
-            "192.0.2.2/32 overlaps 192.0.2.0/30 on line 7",
+            "192.0.2.2/32 overlaps 192.0.2.0/30 on line 9",
             "list each address only once, in one pool",
         ),
         (

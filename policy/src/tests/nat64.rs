@@ -6,8 +6,10 @@ use tidegate_rules::addr::proto;
 const SITE: &str = r#"
 [[zone]]
 name = "a"
+services = ["any"]
 [[zone]]
 name = "b"
+services = ["any"]
 [[group]]
 id = 1
 addresses = { outside = "192.0.2.1" }

@@ -67,7 +67,8 @@ fn contains(nets: &[IpNet], address: IpAddr) -> bool {
 impl Model {
     fn text(&self) -> String {
         let mut text = format!(
-            "zone = [{{ name = 'a' }}, {{ name = 'b' }}]\naddress_list = [{{ name = 'list' }}]\n\
+            "zone = [{{ name = 'a', services = ['any'] }}, {{ name = 'b', services = ['any'] }}]\n\
+             address_list = [{{ name = 'list' }}]\n\
              address_set = [{{ name = 'set', prefixes = {:?} }}]\n\
              nat64 = [{{ name = 'x', from = 'a', prefix = '{}/96', address = 'interface' }},\
                       {{ name = 'y', from = 'a', to = 'b', prefix = '{}/96', address = 'interface' }}]\n",

@@ -109,7 +109,8 @@ fn arb_port_entries() -> impl Strategy<Value = String> {
 
 /// Generates a valid policy with fewer than `rules_max` rules.
 fn arb_policy(rules_max: usize) -> impl Strategy<Value = String> {
-    let zones: String = ZONES.iter().map(|z| format!("[[zone]]\nname = {z:?}\n")).collect();
+    let zones: String =
+        ZONES.iter().map(|z| format!("[[zone]]\nname = {z:?}\nservices = ['any']\n")).collect();
     let sets = prop::collection::vec(prop::collection::btree_set(select(PREFIXES.to_vec()), 1..5), 3);
     let default = select(vec!["", "[session_ttl]\ndefault = 400\n"]);
     let applications = (arb_application(0), arb_application(1), arb_application(2));

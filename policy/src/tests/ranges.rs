@@ -299,7 +299,7 @@ fn j1_rule_ranges_and_defaults() {
     let defaults = &parse_policy(&rule(String::new())).unwrap().rules[0];
     assert_eq!(
         (defaults.session_ttl, defaults.is_logging_enabled, defaults.enabled, defaults.line),
-        (None, false, true, 5)
+        (None, false, true, 7)
     );
     let set =
         &parse_policy(&rule("session_ttl = \"never\"\nlog = true\nenabled = false".into())).unwrap().rules[0];

@@ -12,7 +12,7 @@ fn check_settings(settings: &str) -> CheckReport {
 /// Returns the errors and then the warnings, with line numbers relative to `settings`.
 fn diagnostics_for(settings: &str) -> Vec<String> {
     let report = check_settings(settings);
-    report.errors.iter().chain(&report.warnings).map(|d| format!("{} {}", d.line - 13, d.message)).collect()
+    report.errors.iter().chain(&report.warnings).map(|d| format!("{} {}", d.line - 15, d.message)).collect()
 }
 
 fn policy_with_rule(extra_lines: &str) -> String {

@@ -17,7 +17,10 @@ fn host(number: u8) -> IpNet {
 
 /// Builds a policy from pairs of a source and an action. Each bit of `members` puts one of four hosts into a list.
 fn state(rules: &[(&str, &str)], members: [u8; 2]) -> PolicyAndLists {
-    let mut state = PolicyAndLists { policy: "[[zone]]\nname = \"z\"\n".to_owned(), ..Default::default() };
+    let mut state = PolicyAndLists {
+        policy: "[[zone]]\nname = \"z\"\nservices = ['any']\n".to_owned(),
+        ..Default::default()
+    };
     for (source, action) in rules {
         state.policy += &format!(
             "[[rule]]\nname = \"r-{source}\"\nfrom = \"z\"\nto = \"z\"\nsource = \"{source}\"\n\

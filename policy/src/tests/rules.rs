@@ -96,7 +96,7 @@ fn j1_any_zone_matches_declared_zones_in_order() {
 #[test]
 fn j1_removed_zone_is_denied() {
     let mut names = NameRegistry::default();
-    let old = check("[[zone]]\nname = \"gone\"\n", "p").parsed_policy.unwrap();
+    let old = check("[[zone]]\nname = \"gone\"\nservices = ['any']\n", "p").parsed_policy.unwrap();
     compile(&old, 1, &mut names).unwrap();
     let file = check(&format!("{TWO_ZONES}{}", rule_toml("all", ["any", "any"], MATCH_ANY, "permit")), "p")
         .parsed_policy
@@ -165,7 +165,7 @@ fn j1_disabled_rule_matches_nothing() {
         [("off", false), ("all", true)]
     );
     assert_eq!(fixture.names.rule_name(rules[0].id), "a/b/off");
-    assert_eq!(rules[1].line, 14);
+    assert_eq!(rules[1].line, 16);
     assert_eq!(fixture.policy.zones().iter().map(|z| &*z.name).collect::<Vec<_>>(), ["a", "b"]);
 }
 

@@ -48,7 +48,8 @@ impl SplitMix64 {
 /// application are `any`.
 fn generate_policy(rule_count: u32, any_quarters: [u32; 3], seed: u64) -> String {
     let mut rng = SplitMix64(seed);
-    let mut text: String = ["a", "b", "c"].map(|z| format!("[[zone]]\nname = {z:?}\n")).concat();
+    let mut text: String =
+        ["a", "b", "c"].map(|z| format!("[[zone]]\nname = {z:?}\nservices = ['any']\n")).concat();
     for set in 0..20 {
         let list: Vec<_> = (0..40).map(|_| rng.random_prefix()).collect();
         let _ = writeln!(text, "[[address_set]]\nname = \"set-{set}\"\nprefixes = {list:?}");
@@ -182,7 +183,8 @@ proptest! {
 fn generate_nat_policy(size: u32) -> String {
     let ip = |first: u32, n: u32| std::net::Ipv4Addr::from(first << 24 | n << 1);
     let list = |first: u32| (0..size).map(|n| ip(first, n).to_string()).collect::<Vec<_>>();
-    let mut text: String = ["outside", "inside"].map(|z| format!("[[zone]]\nname = {z:?}\n")).concat();
+    let mut text: String =
+        ["outside", "inside"].map(|z| format!("[[zone]]\nname = {z:?}\nservices = ['any']\n")).concat();
     let _ = writeln!(text, "[[address_set]]\nname = \"cloud\"\nprefixes = {:?}", list(11));
     let _ = writeln!(text, "[[nat_pool]]\nname = \"pool\"\naddresses = {:?}", list(12));
     let _ = writeln!(
@@ -230,7 +232,8 @@ fn prefixes_match_at_address_space_boundaries() {
         ["0.0.0.0/1", "255.255.255.255/32", "::/1", "ffff::/16"].map(|p| p.parse().unwrap()).into();
     for prefix in list {
         let text = format!(
-            "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n[[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"b\"\n\
+            "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n\
+             [[rule]]\nname = \"r\"\nfrom = \"a\"\nto = \"b\"\n\
              source = \"{prefix}\"\ndestination = \"any\"\napplication = \"any\"\naction = \"permit\"\n"
         );
         let fixture = Fixture::new(&text);

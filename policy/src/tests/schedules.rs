@@ -6,7 +6,8 @@ use jiff::tz::TimeZone;
 use proptest::prelude::*;
 use tidegate_rules::PolicyFile;
 
-const ZONES: &str = "[[zone]]\nname = \"a\"\n[[zone]]\nname = \"b\"\n";
+const ZONES: &str =
+    "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
 const OFFICE: &str = "weekly = [\"mon-fri 08:00-18:00\"]";
 
 fn rule(name: &str, action: &str, keys: &str) -> String {

@@ -6,7 +6,7 @@ use crate::check_committed_policy;
 use crate::secrets::{encrypt_secrets, redact, redact_lines, restore_secrets, unseal};
 use tidegate_rules::{PresharedKey, PublicKey, SecretKey, WireGuardEndpoint};
 
-const BASE_TABLES: &str = "[[zone]]\nname = \"tunnel\"\n[[zone]]\nname = \"branch\"\n[[group]]\nid = 1\n\
+const BASE_TABLES: &str = "[[zone]]\nname = \"tunnel\"\n[[zone]]\nname = \"branch\"\nservices = []\n[[group]]\nid = 1\n\
                     addresses = { outside = \"192.0.2.1\", inside = \"10.0.2.1\" }\n";
 const PRESHARED_KEY: &str = "c2VjcmV0LXNlY3JldC1zZWNyZXQtc2VjcmV0LXNlY3I=";
 
@@ -63,7 +63,7 @@ fn peers_inherit_defaults_unless_overridden() {
         .iter()
         .map(|(prefix, (line, _))| format!("{line} {prefix}"))
         .collect();
-    assert_eq!(prefix_lines, ["14 10.98.0.0/16", "19 10.98.0.1/32", "24 10.20.0.0/16"]);
+    assert_eq!(prefix_lines, ["15 10.98.0.0/16", "20 10.98.0.1/32", "25 10.20.0.0/16"]);
 }
 
 /// Fails if one of these mistakes is accepted, or is rejected without a suggested fix.
@@ -71,7 +71,7 @@ fn peers_inherit_defaults_unless_overridden() {
 fn invalid_wireguard_settings_are_rejected() {
     let cases = [
         (peer_toml(3, "0.0.0.0/0", ""), "would route all traffic"),
-        (peer_toml(3, "10.20.7.0/24", ""), "overlaps 10.20.0.0/16 on line 16"),
+        (peer_toml(3, "10.20.7.0/24", ""), "overlaps 10.20.0.0/16 on line 17"),
         (peer_toml(3, "10.16.0.0/12", ""), "overlaps 10.20.0.0/16"),
         (peer_toml(3, "10.0.2.0/24", ""), "contains the virtual address"),
         (peer_toml(3, "224.0.0.5", ""), "overlaps the reserved address range"),
@@ -79,8 +79,8 @@ fn invalid_wireguard_settings_are_rejected() {
             peer_toml(3, "fd00::/64", ""),
             "peer `p3` uses IPv6 in the VPN. This requires an IPv6 virtual address",
         ),
-        (peer_toml(1, "10.21.0.0/16", ""), "is already used on line 11"),
-        (peer_toml(2, "10.21.0.0/16", "").replace("p2", "p3"), "is already used on line 15"),
+        (peer_toml(1, "10.21.0.0/16", ""), "is already used on line 12"),
+        (peer_toml(2, "10.21.0.0/16", "").replace("p2", "p3"), "is already used on line 16"),
         (peer_toml(3, "10.21.0.0/16", "").replace("p3", "p2"), "is already defined"),
         (peer_toml(3, "10.21.0.0/16", "").replace("=\"", "\""), "is not a valid key"),
         (peer_toml(3, "10.21.0.0/16", "endpoint = \"10.20.0.1:51820\""), "routed into a tunnel"),
