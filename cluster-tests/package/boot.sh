@@ -22,7 +22,7 @@ zone = [{ name = "outside"$1 }, { name = "inside"$2 }]
 rule = [{ name = "out", from = "inside", to = "outside", source = "any", destination = "any", application = "any", action = "permit" }]
 END
 }
-closed=', services = []' ssh=', services = ["ssh"]'
+closed=', services = []' ssh=', services = ["ssh"]' any=', services = ["any"]'
 
 prepare() {
   # A package that has no boot unit may have left outdated rules.
@@ -45,16 +45,20 @@ END
   tidegate node check >/tmp/said || fail "node check rejects a valid file: $(cat /tmp/said)"
   printf 'flush ruleset\ntable inet filter { }\n' >/etc/nftables.conf
   systemctl --quiet enable --now nftables.service tidegate.service
-  await "the rules are not saved" test -e "$saved"
+  await "the rules are not saved" grep "dport 22" "$saved"
   policy "" ""
+  not tidegate --yes policy reload >/tmp/said 2>&1 || fail "a policy without services is accepted"
+  grep -q services /tmp/said || fail "the refusal does not name the key: $(cat /tmp/said)"
+  policy "$any" "$any"
   tidegate --yes policy reload >/dev/null
-  await "a policy without services keeps the saved rules" not grep "dport 22" "$saved"
+  await "a policy that permits any service keeps the saved rules" not grep "dport 22" "$saved"
   grep -q "hook forward" "$saved" || fail "the forward chain is not saved"
   policy "$closed" "$ssh"
   tidegate --yes policy reload >/dev/null
   await "the rules are not saved again" grep "dport 22" "$saved"
   dpkg --install "$1" >/dev/null
   [ -e "$saved" ] || fail "an upgrade deleted the saved rules"
+  [ -e /var/lib/tidegate/services.json ] || fail "the ports' lists are not saved"
   ok "the saved rules follow the policy, and survive an upgrade"
 
   # Neither the block nor the unconfirmed policy may lock the client out in the next boot.

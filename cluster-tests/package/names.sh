@@ -39,7 +39,7 @@ zone = "inside"
 interface = "eth1"
 END
 cat >policy.toml <<END
-zone = [{ name = "outside" }, { name = "inside" }, { name = "tunnel" }]
+zone = [{ name = "outside", services = ["any"] }, { name = "inside", services = ["any"] }, { name = "tunnel" }]
 rule = [{ name = "in", from = "tunnel", to = "inside", source = "any", destination = "any", application = "any", action = "permit" }]
 group = [{ id = 1, addresses = { outside = "10.3.0.254", inside = "10.4.0.254" } }]
 auth_group = [{ name = "staff", pool = "10.99.0.0/24", targets = "10.4.0.0/24", dns = "10.4.0.53", search = "corp.example" }]

@@ -27,7 +27,7 @@ zone = "inside"
 interface = "inside0"
 END
 cat >policy.toml <<END
-zone = [{ name = "outside" }, { name = "inside" }, { name = "tunnel" }]
+zone = [{ name = "outside", services = ["any"] }, { name = "inside", services = ["any"] }, { name = "tunnel" }]
 rule = [{ name = "in", from = "tunnel", to = "inside", source = "any", destination = "any", application = "any", action = "permit" }]
 group = [{ id = 1, addresses = { outside = "10.1.0.254", inside = "10.2.0.254" } }]
 auth_group = [{ name = "staff", pool = "10.99.0.0/24", targets = "10.2.0.0/24" }]

@@ -12,14 +12,19 @@ use tidegate_lab::traffic::{TcpEcho, UdpEcho, check_echo, connect};
 use crate::common::cluster::{apply_policy, start_cluster};
 use crate::common::{WAIT_TIMEOUT, parse_ip, start_lab, wait_for, wait_until};
 
-const SSH_PORT: u16 = 22;
-const WEB_PORT: u16 = 8080;
+pub(crate) const SSH_PORT: u16 = 22;
+pub(crate) const WEB_PORT: u16 = 8080;
 /// Timeout for attempts that should fail, because denied traffic gets no reply.
-const DENIED_TIMEOUT: Duration = Duration::from_millis(700);
+pub(crate) const DENIED_TIMEOUT: Duration = Duration::from_millis(700);
 
-/// Returns the default policy with a `services` list for each zone.
-fn policy_with_services(outside: &str, inside: &str) -> String {
-    let mut policy = DEFAULT_POLICY.to_owned();
+/// Returns the default policy without the `services` key, which only an upgraded site can run.
+pub(crate) fn policy_without_services() -> String {
+    DEFAULT_POLICY.split_inclusive('\n').filter(|line| !line.starts_with("services = ")).collect()
+}
+
+/// Returns the default policy with other `services` lists.
+pub(crate) fn policy_with_services(outside: &str, inside: &str) -> String {
+    let mut policy = policy_without_services();
     for (zone, services) in [("outside", outside), ("inside", inside)] {
         let name = format!("[[zone]]\nname = \"{zone}\"\n");
         policy = policy.replacen(&name, &format!("{name}services = {services}\n"), 1);
@@ -126,11 +131,11 @@ fn zones_reach_only_listed_services() {
     std::fs::write(file, DEFAULT_POLICY).unwrap();
     lab.json(&["policy", "reload"]).unwrap();
     wait_until("all answers again", || can_connect(&server, &ports.inside.ipv4, SSH_PORT, DENIED_TIMEOUT));
+    // `["any"]` needs neither connection tracking nor socket lookups.
     let tables = run_in(Some(&node), "nft", &["list", "ruleset"]).unwrap();
-    assert!(
-        !tables.stdout.contains("hook input") && !tables.stdout.contains("tidegate_running"),
-        "{tables:?}"
-    );
+    for text in ["ct state", " socket ", "tidegate_running"] {
+        assert!(!tables.stdout.contains(text), "{text}: {tables:?}");
+    }
 }
 
 /// Other nftables users usually flush the ruleset first, and may restore an old copy of Tidegate's table.

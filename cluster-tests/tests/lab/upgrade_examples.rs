@@ -11,7 +11,7 @@ use tidegate_policy::check;
 use crate::upgrade::{NEWEST_POLICY_FORMAT, release_binaries};
 
 /// The newest cluster format of each release series.
-const RELEASE_FORMATS: [(&str, u16); 9] = [
+const RELEASE_FORMATS: [(&str, u16); 10] = [
     ("0.1.", 0),
     ("0.2.", 1),
     ("0.3.", 5),
@@ -21,6 +21,7 @@ const RELEASE_FORMATS: [(&str, u16); 9] = [
     ("0.7.", 9),
     ("0.8.", 10),
     ("0.9.", 11),
+    ("0.10.", 12),
 ];
 
 fn newest_format_of(binary: &Path) -> u16 {
