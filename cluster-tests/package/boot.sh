@@ -65,7 +65,10 @@ END
   tidegate --yes block 10.1.0.10 --for 1h >/dev/null
   policy "$closed" "$closed"
   tidegate --yes policy reload --confirm-within 10m >/dev/null
-  has_new_table() { nft list table inet tidegate >/tmp/table && grep 10.1.0.10 /tmp/table && ! grep "dport 22" /tmp/table; }
+  has_new_table() {
+    nft list table inet tidegate >/tmp/table && grep 10.1.0.10 /tmp/table &&
+      nft list table inet tidegate_running >/tmp/table && ! grep "dport 22" /tmp/table
+  }
   await "the table does not have the block and the new policy" has_new_table
   await "the daemon does not own a table" nft list table inet tidegate_running
   systemctl restart "$unit" || fail "the unit fails while the daemon runs"

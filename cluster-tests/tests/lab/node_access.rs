@@ -395,3 +395,17 @@ fn only_a_first_start_requires_services() {
     wait_access("with the key", &from_both_sides(&lab, SSH_PORT), &from_both_sides(&lab, WEB_PORT));
     wait_healthy(node);
 }
+
+/// Fails if a trial has no effect while the daemon runs, or if it outlasts the daemon, when nothing would roll it back.
+#[lab_test]
+fn unconfirmed_lists_end_with_the_daemon() {
+    let lab = start_lab("trialend", |spec| spec.policy = Some(policy_with_services("[]", ONLY_SSH)));
+    let _listeners = start_listeners(&lab.node());
+    let (outside, inside) = (from_outside(&lab, 1, SSH_PORT), from_inside(&lab, 1, SSH_PORT));
+    wait_access("confirmed", &inside, &outside);
+    fs::write(&lab.plan().nodes[0].policy_path, policy_with_services(r#"["any"]"#, "[]")).unwrap();
+    lab.json(&["--yes", "policy", "reload", "--confirm-within", "1h"]).unwrap();
+    wait_access("during the trial", &outside, &inside);
+    lab.member(1).kill().unwrap();
+    wait_access("after the crash", &inside, &outside);
+}

@@ -203,11 +203,18 @@ impl ZoneServicesStatus {
 struct LoadedNftTables {
     policy: Option<Arc<ActivePolicy>>,
     inputs: NftTableInputs,
-    rules: String,
+    rules: TableRules,
     /// False if the rules are only the stateless chains that every node has.
     has_host_chains: bool,
     /// The expected contents of the persistent table, as `nft` lists them.
     expected_persistent_table_lines: Option<Vec<String>>,
+}
+
+/// The rules of the two tables, which differ only while a policy awaits confirmation.
+#[derive(PartialEq)]
+struct TableRules {
+    persistent: String,
+    owned: String,
 }
 
 struct NftTableManager {
@@ -261,7 +268,11 @@ pub(crate) async fn enforce_zone_services(
         policies.borrow_and_update();
         updates.borrow_and_update();
         manager.zone_services_status.remember_confirmed_policy(&manager.core, &has_unconfirmed_reload);
-        manager.reconcile().await;
+        let is_trial: bool =
+            manager.core.membership.cluster().map_or_else(&has_unconfirmed_reload, |cluster| {
+                cluster.subscribe_policy().borrow().as_ref().is_some_and(|it| it.confirm_deadline.is_some())
+            });
+        manager.reconcile(is_trial).await;
         tokio::select! {
             () = changed() => {
                 tokio::time::sleep_until(next_change_check).await;
@@ -296,7 +307,7 @@ impl NftTableManager {
         self.loaded_tables = None;
     }
 
-    async fn reconcile(&mut self) {
+    async fn reconcile(&mut self, is_trial: bool) {
         self.advertisement_survey.decide_due_ports(&self.core, &self.zone_services_status).await;
         let policy = self.core.policy.active_policy();
         if self.loaded_tables.is_none()
@@ -306,7 +317,8 @@ impl NftTableManager {
         {
             return;
         }
-        let inputs = collect_table_inputs(&self.core, &self.zone_services_status, policy.as_deref()).await;
+        let inputs =
+            collect_table_inputs(&self.core, &self.zone_services_status, policy.as_deref(), is_trial).await;
         let is_same = |loaded: &LoadedNftTables| {
             loaded.inputs == inputs
                 && loaded.policy.as_ref().map(Arc::as_ptr) == policy.as_ref().map(Arc::as_ptr)
@@ -323,18 +335,27 @@ impl NftTableManager {
         if self.retry_at.is_some_and(|at| Instant::now() < at) {
             return;
         }
-        let host_chains = table::build_host_chains(&inputs);
+        let host_chains =
+            table::build_host_chains(&NftTableInputs { lists_before_trial: None, ..inputs.clone() });
+        let before_trial: Option<NftTableInputs> = inputs.before_trial();
         let nat_chains: Option<String> = virtual_services::build_chains(&inputs.translations);
-        let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some();
+        let has_host_chains: bool = host_chains.is_some() || nat_chains.is_some() || before_trial.is_some();
         let mut nat_guard: Option<String> =
             policy.as_ref().and_then(|active| table::build_nat_guard_chain(&active.policy, &inputs));
         if nat_guard.is_some() && !*self.can_match_sockets.get_or_init(kernel::can_match_sockets).await {
             nat_guard = None;
         }
-        let rules: String = table::build_stateless_chains(&inputs)
+        let common: String = table::build_stateless_chains(&inputs)
             + &nat_guard.unwrap_or_default()
-            + &host_chains.unwrap_or_default()
             + &nat_chains.unwrap_or_default();
+        let active: String = common.clone() + &host_chains.unwrap_or_default();
+        let rules: TableRules = match &before_trial {
+            None => TableRules { persistent: active.clone(), owned: active },
+            Some(confirmed) => TableRules {
+                persistent: common + &table::build_host_chains(confirmed).unwrap_or_default(),
+                owned: active + &table::build_trial_chain(),
+            },
+        };
         if let Some(loaded) = self.loaded_tables.as_mut().filter(|loaded| loaded.rules == rules) {
             (loaded.policy, loaded.inputs) = (policy, inputs);
             return;
@@ -344,7 +365,7 @@ impl NftTableManager {
             self.refresh_ruleset_status().await;
         }
         let error: Option<String> =
-            run_nft(&["-f", "-"], &table::persistent_nft_table_script(&rules)).await.err();
+            run_nft(&["-f", "-"], &table::persistent_nft_table_script(&rules.persistent)).await.err();
         let affects_services: bool = has_host_chains || self.has_host_chains();
         *lock(&self.zone_services_status.forward_chain_error) = error.clone().filter(|_| !affects_services);
         self.zone_services_status.set_enforcement_error(error.as_ref().filter(|_| affects_services).map(|reason| {
@@ -357,7 +378,11 @@ impl NftTableManager {
         }
         // The stateless chains alone get no owned table, because that makes the output of `nft list ruleset`
         // unloadable.
-        self.replace_process_owned_table(has_host_chains.then_some(&rules)).await;
+        self.replace_process_owned_table(has_host_chains.then_some(&rules.owned)).await;
+        if before_trial.is_some() && self.process_owned_table.is_none() {
+            // Otherwise the operator would confirm lists that have never been in effect.
+            drop(run_nft(&["-f", "-"], &table::persistent_nft_table_script(&rules.owned)).await);
+        }
         if self.loaded_tables.as_ref().is_none_or(|loaded| loaded.inputs.translations != inputs.translations)
         {
             virtual_services::forget_outdated_flows(inputs.translations.clone()).await;
@@ -365,8 +390,8 @@ impl NftTableManager {
         // Read the expected contents from the owned table if there is one, because another program may already
         // have changed the persistent table.
         let expected_persistent_table_lines = normalized_table_lines(match self.process_owned_table {
-            Some(_) => table::PROCESS_OWNED_TABLE,
-            None => table::PERSISTENT_NFT_TABLE_NAME,
+            Some(_) if before_trial.is_none() => table::PROCESS_OWNED_TABLE,
+            _ => table::PERSISTENT_NFT_TABLE_NAME,
         })
         .await;
         let refused_packets = query_ruleset().await.unwrap_or_default().packets_dropped_by_own_tables;
@@ -448,10 +473,19 @@ async fn collect_table_inputs(
     core: &NodeCore,
     status: &ZoneServicesStatus,
     policy: Option<&ActivePolicy>,
+    is_trial: bool,
 ) -> NftTableInputs {
     let ports = ports::collect_port_rules(core, status, policy).await;
+    let confirmed: Vec<Arc<ServiceList>> = core
+        .config
+        .ports
+        .iter()
+        .map(|port| lock(&status.memory).record_mut(port).services_or_default())
+        .collect();
+    let is_changed: bool = is_trial && ports.iter().map(|port| &port.services).ne(&confirmed);
     let lists = core.address_lists.active_lists();
     NftTableInputs {
+        lists_before_trial: is_changed.then_some(confirmed),
         ports,
         member_addresses: member_addresses(core),
         is_joining: core

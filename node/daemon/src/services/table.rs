@@ -15,6 +15,10 @@ pub(super) const PERSISTENT_NFT_TABLE_NAME: &str = "tidegate";
 /// The owned table, which exists only while the daemon runs.
 pub(super) const PROCESS_OWNED_TABLE: &str = "tidegate_running";
 
+/// The owned table gives packets this priority while a policy awaits confirmation. The persistent table, which then has
+/// the confirmed lists, leaves such packets to the owned one. A mark could collide with the operator's own.
+const TRIAL_PRIORITY: &str = "7400:1";
+
 /// Rules that apply in every zone. They accept replies to the node's own connections, and IGMP, MLD,
 /// neighbour discovery and DHCP replies. A connection that predates the table is recognised by its socket.
 const COMMON_ACCEPT_RULES: &str = "  ct state established,related accept
@@ -78,12 +82,21 @@ pub(super) struct NftTableInputs {
     /// True while a new member has not received the list of members, whose traffic it must nevertheless accept.
     pub(super) is_joining: bool,
     pub(super) node_ports: NodePorts,
+    /// The last confirmed list of each port, while a policy that changes one of them awaits confirmation.
+    pub(super) lists_before_trial: Option<Vec<Arc<ServiceList>>>,
     /// Prefixes that are blocked in both directions on all interfaces.
     pub(super) blocked_prefixes: Vec<IpNet>,
     pub(super) translations: super::virtual_services::Translations,
 }
 
 impl NftTableInputs {
+    /// Returns the inputs of the persistent table during a trial, which nothing rolls back once the daemon has ended.
+    pub(super) fn before_trial(&self) -> Option<NftTableInputs> {
+        let ports = self.ports.iter().zip(self.lists_before_trial.clone()?);
+        let ports = ports.map(|(port, services)| PortRules { services, ..port.clone() }).collect();
+        Some(NftTableInputs { ports, ..self.clone() })
+    }
+
     /// Returns the masters of a port that are not ports themselves.
     fn foreign_masters<'a>(&'a self, port: &'a PortRules) -> impl Iterator<Item = &'a InterfaceMatch> {
         port.masters.iter().filter(|master| self.ports.iter().all(|it| !it.interfaces.contains(master)))
@@ -122,6 +135,9 @@ pub(super) fn build_zone_chains(inputs: &NftTableInputs) -> ZoneChains {
     let members = inputs.member_addresses.iter().map(|address| IpNet::from(*address)).collect();
     for source in source_match_expressions(members) {
         text.push_str(&format!("  {source} udp dport {cluster_ports} accept\n"));
+    }
+    if inputs.lists_before_trial.is_some() {
+        text.push_str(&format!("  meta priority {TRIAL_PRIORITY} accept\n"));
     }
     if inputs.is_joining {
         text.push_str(&format!("  udp dport {cluster_ports} accept\n"));
@@ -172,6 +188,14 @@ fn build_zone_chain(chain: &str, port: &PortRules, node_ports: &NodePorts) -> St
          meta pkttype host limit rate 5/second log prefix \"tidegate refused, zone {}: \"\n  \
          counter name refused drop\n }}\n",
         port.zone
+    )
+}
+
+/// Returns the owned table's chain that suspends the confirmed lists. See [`TRIAL_PRIORITY`].
+pub(super) fn build_trial_chain() -> String {
+    format!(
+        " chain trial {{\n  type filter hook input priority filter - 1; policy accept;\n  \
+         meta priority set {TRIAL_PRIORITY}\n }}\n"
     )
 }
 
