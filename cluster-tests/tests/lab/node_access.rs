@@ -184,6 +184,11 @@ fn standby_enforces_the_clients_zone() {
     wait_open("a port forward", &[probe(&client, "10.81.1.254", WEB_PORT)]);
     assert_closed("an unlisted service", &through_active_node(WEB_PORT));
     wait_until("the drops are counted", || lab.member(1).drop_count("peer_service").unwrap() >= 2);
+
+    lab.member(2).terminate().unwrap();
+    restart_daemon(lab.member(1));
+    wait_open("a stopped standby", &through_active_node(SSH_PORT));
+    assert_closed("a stopped standby", &through_active_node(WEB_PORT));
 }
 
 /// Sends a router advertisement from a host's interface, and returns true if a program on the node receives it.

@@ -107,7 +107,8 @@ impl ActivePolicy {
             (
                 open_vpn,
                 open_effect,
-                "`services` with only what VPN peers and clients may reach too, or `services = []`",
+                "`services` with only what VPN peers and clients may reach too, or `services = []`, which \
+                 the next policy change otherwise implies",
             ),
         ];
         let messages: Vec<String> = findings

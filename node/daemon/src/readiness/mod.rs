@@ -20,8 +20,8 @@ use crate::node::Node;
 use crate::ports::down_cause;
 use crate::redundancy::ElectionSnapshot;
 use crate::redundancy::report::sharing_faults;
-use crate::services;
 use crate::services::virtual_services::unanswered_services_by_group;
+use crate::services::{self, REPORTED_ADDRESSES_MAX};
 use futures::future::join_all;
 use quiet_ports::QuietPortDetector;
 use rule_routes_file::RuleRoutesFile;
@@ -55,8 +55,6 @@ const MEMBER_QUERY_INTERVAL: Duration = Duration::from_secs(1);
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Target number of queries per second. In a larger cluster, each member is queried less often.
 const TARGET_MEMBER_QUERIES_PER_S: usize = 8;
-/// Maximum number of its own addresses that a node reports.
-const REPORTED_ADDRESSES_MAX: usize = 512;
 
 /// Keeps this node's readiness issues up to date. Never returns.
 pub(crate) async fn monitor_readiness(node: Arc<Node>) {
@@ -151,13 +149,11 @@ impl ReadinessChecker {
             .values()
             .flat_map(|it| it.addresses.iter().take(REPORTED_ADDRESSES_MAX));
         let peer_addresses: BTreeSet<Addr> = reported.copied().map(Addr::from).collect();
-        let mut access =
-            PeerAccess { member_addresses: services::member_addresses(&node.core), ..PeerAccess::default() };
-        for report in comparison.readiness_by_node.values() {
-            let ports = Arc::new(report.service_ports.clone());
-            let addresses = report.port_addresses.iter().take(REPORTED_ADDRESSES_MAX);
-            access.ports_by_address.extend(addresses.map(|it| (Addr::from(*it), ports.clone())));
-        }
+        let access: PeerAccess = node.zone_services_status.update_peer_access(
+            &node.core,
+            &peer_ids,
+            &comparison.readiness_by_node,
+        );
         node.redundancy.publish_readiness_comparison(comparison);
         lock(&node.reported_incarnations).extend(reporters.iter().map(|it| (it.node, it.incarnation)));
         self.apply_peer_addresses(node, (peer_addresses, access)).await;

@@ -10,13 +10,22 @@ use std::path::Path;
 use std::sync::Arc;
 use tidegate_config::PortConfig;
 use tidegate_netlink::KernelLink;
-use tidegate_rules::ServiceList;
+use tidegate_rules::{NodePorts, ServiceList};
 
 /// The content of `services.json`. `tidegate port release` deletes entries from it.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(super) struct PortMemory {
     /// The records, by port name.
     pub(super) ports: BTreeMap<String, PortRecord>,
+    /// What the other nodes reported last, by member ID. A stopped peer must stay closed when this node restarts.
+    #[serde(default)]
+    pub(super) peers: BTreeMap<u16, PeerRecord>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct PeerRecord {
+    pub(super) port_addresses: Vec<IpAddr>,
+    pub(super) service_ports: Arc<NodePorts>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -88,9 +97,9 @@ impl PortMemory {
     pub(super) fn load(file: &Path, ports: &[PortConfig], is_first_start: bool) -> PortMemory {
         let read = std::fs::read(file).and_then(|bytes| Ok(serde_json::from_slice::<PortMemory>(&bytes)?));
         let (mut stored, advertisements) = match read {
-            Ok(stored) => (stored.ports, Advertisements::Dropped),
+            Ok(stored) => (stored, Advertisements::Dropped),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => (
-                BTreeMap::new(),
+                PortMemory::default(),
                 if is_first_start { Advertisements::Dropped } else { Advertisements::Undecided },
             ),
             Err(error) => {
@@ -98,18 +107,20 @@ impl PortMemory {
                     "cannot read {}: {error}. A port whose zone is unknown accepts only SSH, ping and cluster traffic",
                     file.display()
                 );
-                (BTreeMap::new(), Advertisements::Dropped)
+                (PortMemory::default(), Advertisements::Dropped)
             }
         };
         let record_of = |port: &PortConfig| {
-            let mut record =
-                stored.remove(&port.name).unwrap_or(PortRecord { advertisements, ..Default::default() });
+            let mut record = stored
+                .ports
+                .remove(&port.name)
+                .unwrap_or(PortRecord { advertisements, ..Default::default() });
             if port.accept_ra.is_some() {
                 record.advertisements = Advertisements::Dropped;
             }
             (port.name.clone(), record)
         };
-        PortMemory { ports: ports.iter().map(record_of).collect() }
+        PortMemory { ports: ports.iter().map(record_of).collect(), peers: stored.peers }
     }
 
     pub(super) fn record_mut(&mut self, port: &PortConfig) -> &mut PortRecord {

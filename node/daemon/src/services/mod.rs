@@ -35,7 +35,7 @@ use crate::core::NodeCore;
 use crate::policy::ActivePolicy;
 use futures::FutureExt;
 use kernel::{normalized_table_lines, query_ruleset, run_nft};
-use memory::{Advertisements, PortMemory};
+use memory::{Advertisements, PeerRecord, PortMemory};
 use owned::ProcessOwnedNftTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -43,7 +43,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use table::NftTableInputs;
+use tidegate_api::NodeReadiness;
 use tidegate_config::{Config, PortConfig};
+use tidegate_dataplane::engine::PeerAccess;
 use tidegate_netlink::NftablesMonitor;
 use tidegate_rules::{NodePorts, ServiceList};
 use tidegate_sync_net::cluster::LocalClusterMember;
@@ -65,6 +67,8 @@ const NFT_NOTIFICATION_BATCH_MAX: usize = 4_096;
 /// Maximum wait for a policy after startup, since a cluster member gets its policy slightly later. The
 /// nftables table from the previous run applies meanwhile.
 const STARTUP_POLICY_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of its own addresses that a node reports to its peers.
+pub(crate) const REPORTED_ADDRESSES_MAX: usize = 512;
 /// The default cluster port. Heartbeats use the next port.
 const DEFAULT_CLUSTER_PORT: u16 = 7400;
 
@@ -96,6 +100,31 @@ impl ZoneServicesStatus {
             |port: &&PortConfig| policy.as_ref().and_then(|it| memory::declared_services(it, port)).is_none();
         let unknown = core.config.ports.iter().filter(is_unknown);
         unknown.map(|port| (port.name.clone(), memory.record_mut(port).services_or_default())).collect()
+    }
+
+    /// Records the peers' reports, forgets nodes that are not in `peer_ids`, and returns what the engines must protect.
+    pub(crate) fn update_peer_access(
+        &self,
+        core: &NodeCore,
+        peer_ids: &[u16],
+        reports: &BTreeMap<u16, NodeReadiness>,
+    ) -> PeerAccess {
+        let mut access = PeerAccess { member_addresses: member_addresses(core), ..PeerAccess::default() };
+        let mut memory = lock(&self.memory);
+        for (id, report) in reports.iter().filter(|(_, it)| !it.port_addresses.is_empty()) {
+            let port_addresses = report.port_addresses.iter().copied().take(REPORTED_ADDRESSES_MAX).collect();
+            memory.peers.insert(
+                *id,
+                PeerRecord { port_addresses, service_ports: Arc::new(report.service_ports.clone()) },
+            );
+        }
+        memory.peers.retain(|id, _| peer_ids.contains(id));
+        for peer in memory.peers.values() {
+            access
+                .ports_by_address
+                .extend(peer.port_addresses.iter().map(|it| ((*it).into(), peer.service_ports.clone())));
+        }
+        access
     }
 
     /// Returns the ports that accept router advertisements only because they used them before an upgrade.
