@@ -129,7 +129,7 @@ mod tests {
     // reinstallation. Once a version is published, only a new version may extend the range.
     #[test]
     fn version_identifies_newest_format() {
-        let (version, formats) = ("0.10.0", 11..=12);
+        let (version, formats) = ("0.11.0", 12..=13);
         assert_eq!(version, env!("CARGO_PKG_VERSION"));
         assert!(formats.contains(&Format::NEWEST.0), "format {} needs a new version", Format::NEWEST);
     }

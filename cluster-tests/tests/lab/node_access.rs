@@ -127,6 +127,7 @@ fn stop_as_earlier_release(node: LabMember<'_>) {
     node.run_checked(&["block", "192.0.2.1"]).unwrap();
     node.terminate().unwrap();
     fs::remove_file(saved_lists).unwrap();
+    fs::remove_file(node.plan().cluster_dir.join("services-omitted.json")).unwrap();
     flush_ruleset(node);
 }
 
@@ -161,7 +162,10 @@ fn add_management_link(lab: &TestLab, name: &str) {
 fn standby_enforces_the_clients_zone() {
     let forward = "[[destination_nat]]\nname = \"web\"\ndestination = \"10.81.1.254\"\nprotocol = \"tcp\"\n\
                    destination_port = 8080\naddress = \"10.81.2.2\"\n";
-    let policy = format!("{}{VIRTUAL_GROUP_TOML}\n{forward}", policy_with_services(ONLY_SSH, r#"["any"]"#));
+    let policy = format!(
+        "{}{VIRTUAL_GROUP_TOML}\n{forward}",
+        policy_with_services(r#"["ssh", "ping"]"#, r#"["any"]"#)
+    );
     let lab = start_cluster("standby", 2, true, |spec| {
         (spec.routing, spec.policy) = (Routing::Virtual, Some(policy));
     });

@@ -239,7 +239,7 @@ mod tests {
     fn create_sysctl_tree(value: &str) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for interface in ["all", "default", "eth0.5"] {
-            for (family, key, _) in INTERFACE_SYSCTLS.iter().chain([&IPV6_ROUTER_FLAG_ON]) {
+            for (family, key, _) in INTERFACE_SYSCTLS.iter().chain([&IPV6_ROUTER_FLAG_ON, &ACCEPT_RA_OFF]) {
                 let dir = root.path().join(family).join("conf").join(interface);
                 std::fs::create_dir_all(&dir).unwrap();
                 std::fs::write(dir.join(key), format!("{value}\n")).unwrap();
@@ -277,6 +277,19 @@ mod tests {
                 && second_report.corrected_settings.is_empty()
                 && second_report.checked_count == report.checked_count
         );
+    }
+
+    // Fails if the kernel stops handling advertisements on a port that asks for them, or starts to beside a network manager.
+    #[test]
+    fn accepting_port_keeps_its_handler_of_advertisements() {
+        for (before, after) in [("1", "2"), ("0", "0")] {
+            let root = create_sysctl_tree(before);
+            enforce_sysctls_under_root(root.path(), ["eth0.5"], &["eth0.5".to_owned()]);
+            assert_eq!(
+                std::fs::read_to_string(root.path().join("ipv6/conf/eth0.5/accept_ra")).unwrap().trim(),
+                after
+            );
+        }
     }
 
     // Fails if a wrong setting that cannot be changed is reported as correct.

@@ -283,7 +283,7 @@ tidegate_policy::table_keys! {
         "hook": Keywords(&["auto", "xdp", "tc"]), Literal(r#""auto""#);
         /// If `true`, IPv6 [router advertisements](../operating/security.md#router-advertisements) reach the node, so
         /// any host on this network can change its routes.
-        "accept_ra": Boolean, Literal("false");
+        "accept_ra": Boolean, Implied("`false`, unless the port used them before an upgrade");
     }
 
     /// `[ready]` makes the daemon maintain a *ready file*. The daemon removes the file whenever the node is

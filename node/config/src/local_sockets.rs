@@ -228,7 +228,7 @@ mod tests {
         };
         let [warning] = &conflicts(&policy(port))[..] else { panic!("{:?}", conflicts(&policy(port))) };
         let program = std::fs::read_to_string("/proc/self/comm").unwrap();
-        assert_eq!((warning.line, warning.message.contains(program.trim())), (3, true), "{warning:?}");
+        assert_eq!((warning.line, warning.message.contains(program.trim())), (4, true), "{warning:?}");
         drop(listener);
         assert_eq!(conflicts(&policy(port)), []);
     }

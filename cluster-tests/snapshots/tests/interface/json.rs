@@ -41,6 +41,8 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("file list-updates.json", "node/daemon", "Times"),
     ("file load.json", "node/daemon", "LoadSeries"),
     ("file rule-use.json", "node/api", "RuleHitStats"),
+    ("file services.json", "node/daemon", "PortMemory"),
+    ("file services-omitted.json", "node/daemon", "Record"),
     ("file sessions-peers.json", "node/daemon", "SavedPeers"),
     ("file of a tunnel client", "gateway/net", "SeedFileContent"),
     ("session log", "node/api", "FlowRecord"),

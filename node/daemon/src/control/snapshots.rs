@@ -1,6 +1,6 @@
 //! Snapshot tests of the metric names, drop reasons and drills.
 
-use super::tests::ControlFixture;
+use super::tests::{ControlFixture, fixture_and_node};
 use crate::report::metric_definitions::metric_definitions;
 use tidegate_api::{DropsResponse, request};
 use tidegate_dataplane::drops::DropReason;
@@ -20,7 +20,11 @@ async fn snapshot_of_metrics() {
             if definition.is_counter() { "<counter>" } else { "<gauge>" },
         );
     }
-    let fixture = ControlFixture::new("snapshot-metrics", 2, 1_000, 0, &[]).await;
+    let (fixture, node) = fixture_and_node("snapshot-metrics", 2, 1_000, 0, &[]).await;
+    // A zone without a port causes a notice.
+    let policy = format!("{}[[zone]]\nname = 'spare'\nservices = []\n", crate::fake::PERMIT_POLICY);
+    std::fs::write(node.core.policy.path().unwrap(), policy).unwrap();
+    node.reload_policy(false, None).await.unwrap();
     let scrape = fixture.client.get_text("/metrics").await.unwrap();
     for (name, rest) in
         scrape.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('{'))

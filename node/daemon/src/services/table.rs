@@ -17,7 +17,7 @@ pub(super) const PROCESS_OWNED_TABLE: &str = "tidegate_running";
 
 /// The owned table gives packets this priority while a policy awaits confirmation. The persistent table, which then has
 /// the confirmed lists, leaves such packets to the owned one. A mark could collide with the operator's own.
-const TRIAL_PRIORITY: &str = "7400:1";
+const TRIAL_PRIORITY: &str = "\"7400:1\"";
 
 /// Rules that apply in every zone. They accept replies to the node's own connections, and IGMP, MLD,
 /// neighbour discovery and DHCP replies. A connection that predates the table is recognised by its socket.

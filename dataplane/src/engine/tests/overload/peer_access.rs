@@ -18,7 +18,8 @@ fn node_with_peer(outside_services: &str, tables: &str) -> EngineLab {
 
 #[test]
 fn flows_to_a_peer_need_a_service() {
-    const STATIC_NAT: &str = "[[static_nat]]\nname = 'one'\noutside = '192.0.2.80'\ninside = '10.2.0.80'\n";
+    const STATIC_NAT: &str =
+        "[[static_nat]]\nname = 'one'\nzone = 'outside'\noutside = '192.0.2.80'\ninside = '10.2.0.80'\n";
     let restricted = "[{ service = 'http', source = ['203.0.113.0/32', '203.0.113.7', '::/0'] }]";
     let http = |source, destination| http_flow(source, destination, 0);
     let heartbeat = |source| Tuple { dst_port: 7401, ..dns_flow(source, WEB_SERVER, 0) };

@@ -85,7 +85,7 @@ async fn new_fixture(
     fixture_and_node(name, workers, capacity, flows, hung_workers).await.0
 }
 
-async fn fixture_and_node(
+pub(super) async fn fixture_and_node(
     name: &str,
     workers: u16,
     capacity: u32,

@@ -157,7 +157,7 @@ fn drop_reason_is_reported_at_failing_step() {
     assert_eq!(step_kinds, ["comes_in", "route", "zones", "rule", "uplink", "neighbour"]);
     assert_eq!(
         (&*forwarded.outcome, forwarded.rule_line_number, forwarded.policy_revision),
-        ("forwarded", Some(7), Some(7))
+        ("forwarded", Some(8), Some(7))
     );
     let unresolved_next_hop = |routes: &mut SnapshotBuilder| {
         let other =
