@@ -172,9 +172,6 @@ fn standby_enforces_the_clients_zone() {
     make_active(&lab, 1);
     let (client, standby) = (lab.client(), lab.member(2).netns());
     let _listeners = [&standby, &lab.server()].map(start_listeners);
-    // The replies must return through the active node, as they do for a client behind a router.
-    standby.ip(&format!("route add {} via 10.81.2.254", lab.plan().client.ipv4)).unwrap();
-    standby.ip(&format!("route add {} via fd81:2::254", lab.plan().client.ipv6)).unwrap();
     let through_active_node = |port| -> Vec<Probe> {
         from_inside(&lab, 2, port).into_iter().map(|(_, address)| (client.clone(), address)).collect()
     };

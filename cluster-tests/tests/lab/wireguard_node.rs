@@ -24,7 +24,7 @@ fn peers_reach_only_listed_services() {
     let (ssh, telnet) = (format!("10.81.2.{active}:22"), format!("10.81.2.{active}:23"));
     let explain = || member.tidegate(&["explain", "tcp", &peer.address, &ssh]).unwrap().stdout;
     assert!(!can_connect(peer.netns(), &ssh), "a zone without `services` is closed");
-    assert!(explain().contains("has no `services` list"), "{}", explain());
+    assert!(explain().contains("no entry in the `services` list of zone tunnel"), "{}", explain());
     wait_until("the refusal is counted", || member.drop_count("service").unwrap() > 0);
 
     let open_zone = "name = \"tunnel\"\nservices = [\"ssh\", \"ping\"]";
