@@ -182,6 +182,8 @@ fn standby_enforces_the_clients_zone() {
         "another host",
         &[lab.server_v4(WEB_PORT), lab.server_v6(WEB_PORT)].map(|it| (client.clone(), it)),
     );
+    // The replies of a translated flow must return through the active node.
+    standby.ip(&format!("route add {} via 10.81.2.1", lab.plan().client.ipv4)).unwrap();
     wait_open("a port forward", &[probe(&client, "10.81.1.254", WEB_PORT)]);
     assert_closed("an unlisted service", &through_active_node(WEB_PORT));
     wait_until("the drops are counted", || lab.member(1).drop_count("peer_service").unwrap() >= 2);
