@@ -64,8 +64,8 @@ pub struct CheckReport {
 /// The errors that a check reports only as warnings.
 #[derive(Clone, Copy, Default)]
 struct Tolerated {
-    /// A zone that has no `services`.
-    missing_services: bool,
+    /// A zone that has no `services`, and a restriction that hosts escape through NAT64.
+    unintended_access: bool,
     /// Every other error that an earlier release accepted.
     earlier_errors: bool,
 }
@@ -80,20 +80,27 @@ pub fn check_at_time(text: &str, file_name: &str, now_unix_s: i64) -> CheckRepor
     check_text(text, file_name, Tolerated::default(), Some(now_unix_s))
 }
 
-/// Like [`check_at_time`], for a stored policy that is applied again. A zone without `services` is only a warning.
+/// Like [`check_at_time`], for a stored policy that is applied again. A zone without `services` and a
+/// restriction that hosts escape through NAT64 are only warnings.
 pub fn check_stored_policy(text: &str, file_name: &str, now_unix_s: i64) -> CheckReport {
-    check_text(text, file_name, Tolerated { missing_services: true, earlier_errors: false }, Some(now_unix_s))
+    check_text(
+        text,
+        file_name,
+        Tolerated { unintended_access: true, earlier_errors: false },
+        Some(now_unix_s),
+    )
 }
 
 /// Like [`check`], for a policy that a cluster has committed, possibly under an earlier release. Anything
 /// that an earlier release accepted but [`check`] rejects is only a warning.
 pub fn check_committed_policy(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, Tolerated { missing_services: true, earlier_errors: true }, None)
+    check_text(text, file_name, Tolerated { unintended_access: true, earlier_errors: true }, None)
 }
 
-/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` is an error.
+/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` and a restriction
+/// that hosts escape through NAT64 are errors.
 pub fn check_first_policy(text: &str, file_name: &str) -> CheckReport {
-    check_text(text, file_name, Tolerated { missing_services: false, earlier_errors: true }, None)
+    check_text(text, file_name, Tolerated { unintended_access: false, earlier_errors: true }, None)
 }
 
 fn check_text(text: &str, file_name: &str, tolerated: Tolerated, now_unix_s: Option<i64>) -> CheckReport {
@@ -288,9 +295,9 @@ fn parse_document(
     if !r.has_errors() {
         nat::check_source_nat(&file, &source_nat_offsets, r);
         nat64::check_entries(&file, r);
-        nat64_rules::check_rules(&file, r);
+        nat64_rules::check_rules(&file, tolerated.unintended_access, r);
         crate::parse::balance::check_balance(&root, &file, r);
     }
-    services::report_missing_services(missing_services, tolerated.missing_services, r);
+    services::report_missing_services(missing_services, tolerated.unintended_access, r);
     file
 }

@@ -94,9 +94,8 @@ fn examples_in_the_guide_switch_on_time() {
         // The lab's client is in the zone `outside`.
         let example = example
             .replace("from = \"guests\"", "from = \"outside\"")
-            .replace("from = \"inside\"", "from = \"outside\"")
+            .replace("from = \"consoles\"", "from = \"outside\"")
             .replace("to = \"outside\"", "to = \"inside\"")
-            .replace("10.1.0.50", client)
             .replace("198.51.100.7", client)
             .replace("10.1.0.20", &server);
         shift_clock(node, shift_to(open));

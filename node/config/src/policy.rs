@@ -29,13 +29,14 @@ pub fn check_committed_policy(name: &str, text: &str) -> CheckedPolicy {
     into_checked_policy(tidegate_policy::check_committed_policy(text, name))
 }
 
-/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` is an error.
+/// Like [`check_committed_policy`], for the first start of a node. A zone without `services` and a restriction
+/// that hosts escape through NAT64 are errors.
 pub fn check_first_policy(name: &str, text: &str) -> CheckedPolicy {
     into_checked_policy(tidegate_policy::check_first_policy(text, name))
 }
 
-/// Like [`check_at_current_time`], for a stored policy that is applied again. A zone without `services` is only a
-/// warning.
+/// Like [`check_at_current_time`], for a stored policy that is applied again. A zone without `services` and a
+/// restriction that hosts escape through NAT64 are only warnings.
 pub fn check_stored_policy(name: &str, text: &str) -> CheckedPolicy {
     into_checked_policy(tidegate_policy::check_stored_policy(text, name, now_unix_s()))
 }

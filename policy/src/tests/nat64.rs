@@ -118,7 +118,7 @@ fn widened_rules_are_named_or_refused() {
     for destination in ["'any'", "['0.0.0.0/1', '128.0.0.0/1']", "'::/0'"] {
         let refused = report("'10.1.0.7'", destination, "any");
         assert!(refused.errors[0].to_string().contains("`kid` would cut off every client of nat64 `lan`"));
-        assert_eq!(format_diagnostics(&report("['10.1.0.7', '2001:db8:1::7']", destination, "any")), "");
+        assert_eq!(format_diagnostics(&report("['10.1.0.7', '2001:db8:1::/64']", destination, "any")), "");
     }
     for (source, destination, application) in [
         ("'10.1.0.7'", "'any'", "ssh"),
@@ -133,31 +133,108 @@ fn widened_rules_are_named_or_refused() {
     assert_eq!(diagnostics(&format!("{SITE}{other_zone}{}", permit_all())), "");
 }
 
-// Fails if a restriction of some IPv4 hosts silently misses their NAT64 flows, or if the advice does not help.
+fn dnat(name: &str, source: &str, keys: &str) -> String {
+    format!("[[destination_nat]]\nname = '{name}'\nprotocol = 'udp'\nsource = {source}\n{keys}\n")
+}
+
+fn list_rule(source: &str, destination: &str, application: &str) -> String {
+    "[[address_list]]\nname = 'bad'\n".to_owned() + &rule("r", "deny", source, destination, application)
+}
+
+const REDIRECT: &str = "from = 'a'\ndestination = 'any'\ndestination_port = 53\naddress = '10.0.0.53'";
+const EXEMPTION: &str = "destination = '192.0.2.1'\naddress = 'keep'";
+const FORWARD: &str = "destination = '192.0.2.1'\ndestination_port = 53\nport = 5353\naddress = '10.0.0.53'";
+
+// Fails if a new policy lets hosts escape, if a stored one stops working, or if the advice does not help.
 #[test]
-fn restrictions_that_are_not_widened_are_reported() {
-    let dnat =
-        |keys: &str| format!("[[destination_nat]]\nname = 'n'\nprotocol = 'udp'\nsource = [HOSTS]\n{keys}\n");
-    let list =
-        |source| "[[address_list]]\nname = 'bad'\n".to_owned() + &rule("r", "deny", source, "'any'", "ssh");
-    for (table, is_reported) in [
-        (list("[HOSTS, 'bad']"), true),
-        (list("'bad'"), false),
-        (dnat("from = 'a'\ndestination = 'any'\naddress = '10.0.0.53'"), true),
-        (dnat("destination = '192.0.2.1'\naddress = 'keep'"), true),
-        (dnat("from = 'b'\ndestination = '192.0.2.1'\naddress = 'keep'"), false),
-        (dnat("destination = '192.0.2.1'\naddress = '10.0.0.53'"), false),
+fn escape_is_refused_only_in_new_policy() {
+    let bad_destinations = rule("feed", "deny", "'any'", "'bad'", "any");
+    for table in [
+        list_rule("[HOSTS, 'bad']", "'any'", "ssh"),
+        list_rule("[HOSTS, 'bad']", "'any'", "ping"),
+        list_rule("[HOSTS, 'bad']", "'192.0.2.128/25'", "any"),
+        bad_destinations + &list_rule("[HOSTS, 'bad']", "'any'", "any"),
+        dnat("n", "[HOSTS]", REDIRECT),
+        dnat("n", "[HOSTS]", EXEMPTION) + &dnat("forward", "'any'", FORWARD),
     ] {
-        let reports = |hosts| {
-            let text = diagnostics(&format!("{SITE}{}{}", table.replace("HOSTS", hosts), permit_all()));
-            assert!(!text.contains("error"), "{text}");
-            text.contains("can escape it through nat64 `lan`")
-        };
-        assert_eq!(
-            [reports("'10.1.0.0/24'"), reports("'10.1.0.0/24', 'fd00::/64'")],
-            [is_reported, false],
-            "{table}"
-        );
+        let policy = |hosts| format!("{SITE}{}{}", table.replace("HOSTS", hosts), permit_all());
+        let text = policy("'10.1.0.0/24'");
+        for (report, is_accepted) in [
+            (check(&text, "p"), false),
+            (crate::check_first_policy(&text, "p"), false),
+            (crate::check_stored_policy(&text, "p", 0), true),
+            (crate::check_committed_policy(&text, "p"), true),
+        ] {
+            assert_eq!(report.parsed_policy.is_some(), is_accepted, "{table}");
+            assert!(format_diagnostics(&report).contains("can escape it through nat64 `lan`"), "{table}");
+        }
+        for hosts in ["'10.1.0.0/24', 'fd00::/64'", "'10.1.0.0/24', '100::/64'"] {
+            assert_eq!(diagnostics(&policy(hosts)), "", "{table}");
+        }
+    }
+}
+
+// Fails if a policy in which nothing escapes is refused, or if the restriction is not named.
+#[test]
+fn restriction_without_escape_is_only_named() {
+    let (hosts, all) = ("['10.1.0.7', 'bad']", permit_all());
+    let ssh = list_rule(hosts, "'any'", "ssh");
+    let redirect = dnat("n", "'10.1.0.0/24'", REDIRECT);
+    let exemption = dnat("n", "'10.1.0.7'", EXEMPTION);
+    let remote = list_rule("['198.51.100.9', 'bad']", "'any'", "any").replace("from = 'a'", "from = 'any'");
+    for tables in [
+        ssh.clone(),
+        format!("{all}{ssh}"),
+        format!("{ssh}expires = '2027-01-01T00:00:00Z'\n{all}"),
+        format!("{ssh}{}", rule("p", "permit", "'any'", "'any'", "https")),
+        format!("{ssh}{}", rule("p", "permit", "'10.1.0.0/24'", "'any'", "any")),
+        format!("{ssh}{}{all}", rule("v6", "deny", "'fd00::/64'", "'any'", "ssh")),
+        format!("{ssh}{}{all}", rule("widened", "deny", "'10.1.0.8'", "'any'", "ssh")),
+        format!("destination = '192.0.2.0/25'\n{}{all}", list_rule(hosts, "'192.0.2.128/25'", "any")),
+        list_rule(hosts, "'2001:db8::/32'", "any") + &all,
+        list_rule(hosts, "'10.2.0.0/16'", "any") + &all,
+        list_rule(hosts, "'any'", "gre") + &all,
+        remote + &all,
+        format!("{redirect}{}", rule("p", "permit", "'any'", "'10.0.0.53'", "any")),
+        format!("{redirect}{}{all}", dnat("v6", "'fd00::/64'", REDIRECT)),
+        format!("{exemption}{all}"),
+        format!("{exemption}{}{all}", dnat("redirect", "'any'", REDIRECT)),
+        format!("{exemption}{}{all}", dnat("forward", "'10.1.0.0/24'", FORWARD)),
+    ] {
+        let report = crate::check_at_time(&format!("{SITE}{tables}"), "p", 2_000_000_000);
+        let text = format_diagnostics(&report);
+        assert!(report.errors.is_empty(), "{tables}{text}");
+        assert!(text.contains("does not apply to the clients of nat64 `lan`"), "{tables}{text}");
+    }
+    for table in [
+        list_rule("'bad'", "'any'", "ssh"),
+        dnat("n", "'10.1.0.0/24'", &format!("from = 'b'\n{EXEMPTION}")),
+        dnat("n", "'10.1.0.0/24'", FORWARD),
+    ] {
+        assert_eq!(diagnostics(&format!("{SITE}{table}{all}")), "", "{table}");
+    }
+}
+
+// Fails if a restriction that a temporary address defeats goes unreported, with or without NAT64.
+#[test]
+fn single_ipv6_source_is_reported_with_advertisements() {
+    let group = "[[group]]\nid = 2\naddresses = { inside = 'fe80::1' }\nadvertise = true\n";
+    let set = "[[address_set]]\nname = 's'\nprefixes = 'fd00::50'\n";
+    let deny = |source| rule("kid", "deny", source, "'any'", "any");
+    for site in [SITE, SITE.split_once("[[nat64]]").unwrap().0] {
+        for (table, is_reported) in [
+            (deny("['10.1.0.50', 'fd00::50']"), true),
+            (deny("'s'") + set, true),
+            (dnat("kid", "'fd00::50'", REDIRECT), true),
+            (deny("['10.1.0.50', 'fd00::/64']"), false),
+            (rule("kid", "permit", "'fd00::50'", "'any'", "any"), false),
+        ] {
+            let reports = |group| {
+                diagnostics(&format!("{site}{group}{table}{}", permit_all()))
+                    .contains("`kid` has the source fd00::50/128")
+            };
+            assert_eq!([reports(group), reports("")], [is_reported, false], "{table}");
+        }
     }
 }
 

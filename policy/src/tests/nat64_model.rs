@@ -118,6 +118,27 @@ impl Model {
             && (servers.contains(&all) || prefixes.iter().any(|it| contains(&servers, it.parse().unwrap())))
     }
 
+    /// Returns true if, while the list is empty, a NAT64 flow is permitted that has the zones, the server and the
+    /// application of the rule.
+    fn is_escaped(&self, index: usize) -> bool {
+        let rule: &ModelRule = &self.rules[index];
+        // A list among a permit rule's destinations may hold any server.
+        let mut open = Model { list: vec![], blocked: vec![], ..self.clone() };
+        for permit in
+            open.rules.iter_mut().filter(|it| it.action == "permit" && it.sides[1].contains(&"list"))
+        {
+            permit.sides[1] = vec!["any"];
+        }
+        let (judge, servers) = (open.judge(), self.expand(&rule.sides[1], &["0.0.0.0/0"]));
+        all_flows().iter().any(|flow| {
+            flow.embedded.is_some()
+                && rule.zones.iter().zip(flow.zones).all(|(own, zone)| ["any", zone].contains(own))
+                && (flow.is_https || rule.application == "any")
+                && contains(&servers, flow.server)
+                && judge(flow).is_some_and(|it| self.rules[it].action == "permit")
+        })
+    }
+
     /// Returns the function that gives the index of the rule for a flow, or `None` if a block or the default denies it.
     fn judge(&self) -> impl Fn(&ModelFlow) -> Option<usize> {
         let expanded = |rule: &ModelRule| {
@@ -210,12 +231,17 @@ proptest! {
     // rule that is reported as shadowed would match.
     #[test]
     fn generated_policies_agree_with_the_model(mut model in models()) {
-        let errors = check(&model.text(), "policy.toml").errors.len();
+        let errors = crate::check_stored_policy(&model.text(), "policy.toml", 0).errors.len();
         let accepted: Vec<_> = model.rules.iter().filter(|rule| !model.cuts_off_everybody(rule)).cloned().collect();
         prop_assert_eq!(errors, model.rules.len() - accepted.len());
         model.rules = accepted;
 
-        let (fixture, judge) = (Fixture::new(&model.text()), model.judge());
+        for error in check(&model.text(), "policy.toml").errors {
+            let index: usize = error.message.split('`').nth(1).unwrap()[1..].parse().unwrap();
+            prop_assert!(model.is_escaped(index), "{}", error);
+        }
+
+        let (fixture, judge) = (Fixture::from_stored(&model.text()), model.judge());
         let ranges = |texts: &[&str]| Arc::new(AddressRanges::from_prefixes(&nets(texts)));
         let policy = fixture.policy.with_address_lists(&AddressListSnapshot {
             lists: [("list".to_owned(), ranges(&model.list))].into(),
