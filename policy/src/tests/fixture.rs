@@ -16,14 +16,7 @@ pub(super) struct Fixture {
 impl Fixture {
     /// Compiles `text`. Panics if it has errors.
     pub(super) fn new(text: &str) -> Self {
-        Self::from_report(text, check(text, "policy.toml"))
-    }
-
-    pub(super) fn from_stored(text: &str) -> Self {
-        Self::from_report(text, crate::check_stored_policy(text, "policy.toml", 0))
-    }
-
-    fn from_report(text: &str, report: crate::CheckReport) -> Self {
+        let report = check(text, "policy.toml");
         let Some(file) = report.parsed_policy else { panic!("{text}\n{}", format_diagnostics(&report)) };
         let mut names = NameRegistry::default();
         let policy = compile(&file, 7, &mut names).unwrap();

@@ -241,7 +241,10 @@ proptest! {
             prop_assert!(model.is_escaped(index), "{}", error);
         }
 
-        let (fixture, judge) = (Fixture::from_stored(&model.text()), model.judge());
+        let file = crate::check_stored_policy(&model.text(), "policy.toml", 0).parsed_policy.unwrap();
+        let mut names = NameRegistry::default();
+        let policy = compile(&file, 7, &mut names).unwrap();
+        let (fixture, judge) = (Fixture { policy, names }, model.judge());
         let ranges = |texts: &[&str]| Arc::new(AddressRanges::from_prefixes(&nets(texts)));
         let policy = fixture.policy.with_address_lists(&AddressListSnapshot {
             lists: [("list".to_owned(), ranges(&model.list))].into(),
