@@ -220,12 +220,11 @@ drop_reasons! {
     /// client answers the challenge and repeats its SYN.
     SynChallenged = "syn_challenged"
         => "These drops are expected during a SYN flood. If there is no flood, raise `syn_flood`.",
-    /// The route to the packet's source address does not lead into the zone from which the packet came.
-    /// Either the zone sets `reverse_path`, or a flow to a public NAT address has the source address of a
-    /// tunnel or of a connected inside network.
+    /// The packet's source address belongs to the firewall itself or to another zone, or the zone sets
+    /// `reverse_path = true` and has no route to it.
     ReversePath = "reverse_path"
-        => "Check the route with `ip route get SOURCE`. If the route is correct, the source address is \
-            spoofed.",
+        => "`tidegate drops` names the latest source and its route. If the route is correct, the address is forged. \
+            See [Reverse-path check](../operating/full-tables.md#reverse-path-check).",
     /// The packet was waiting for a peer to acknowledge its new session (`replication.setup_ack`). Either the
     /// wait timed out and the policy drops such packets or they are for a tunnel on another node, or the
     /// session ended first.

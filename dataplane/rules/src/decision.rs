@@ -47,8 +47,8 @@ pub struct ZoneInfo {
     /// The limit for flows from this zone whose rule has no `limit` key.
     #[serde(skip)]
     pub limit: Option<crate::LimitIndex>,
-    /// True if the zone sets `reverse_path = true`.
-    pub checks_reverse_path: bool,
+    #[serde(skip)]
+    pub reverse_path: crate::ReversePath,
 }
 
 /// Identifies a rule for hit counters. The rule's contents are at the same index in the policy file.

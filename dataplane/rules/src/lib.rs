@@ -84,7 +84,7 @@ pub use nat64::{Nat64Reach, Nat64Rules};
 pub use nat64_entry::{NAT64_PREFIXES_MAX, Nat64, Nat64Prefix};
 pub use objects::{
     AddressList, AddressListCondition, AddressRef, AddressSet, Alg, Application, ApplicationRef,
-    ApplicationTerm, ConfiguredIdleTimeout, PortRange, ServiceRef, Zone, ZoneRef, ZoneService,
+    ApplicationTerm, ConfiguredIdleTimeout, PortRange, ReversePath, ServiceRef, Zone, ZoneRef, ZoneService,
 };
 pub use predefined::{PREDEFINED_APPLICATIONS, PredefinedApplication, from_junos_name};
 pub use prefix_nat::NatPrefixMapping;

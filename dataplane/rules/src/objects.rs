@@ -202,6 +202,18 @@ pub enum ServiceRef {
     NodeService(u16),
 }
 
+/// How a zone checks the source address of a new flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum ReversePath {
+    /// `reverse_path = false`.
+    Off,
+    /// Drops the firewall's own addresses, and those of other zones' inside networks.
+    #[default]
+    Narrow,
+    /// `reverse_path = true`: the route to the source must lead into this zone.
+    Strict,
+}
+
 /// A `[[zone]]`: a named set of interfaces. Each node's own configuration assigns its interfaces to zones.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Zone {
@@ -211,8 +223,7 @@ pub struct Zone {
     pub permitted_host_services: Option<Vec<ZoneService>>,
     /// The limit for flows from this zone whose rule has no `limit` key.
     pub limit: Option<crate::LimitIndex>,
-    /// True if a new flow from this zone is dropped unless the route to its source leads into this zone.
-    pub checks_reverse_path: bool,
+    pub reverse_path: ReversePath,
     /// Byte offset in the policy text.
     pub text_offset: usize,
 }

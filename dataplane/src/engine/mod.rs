@@ -71,7 +71,7 @@ pub use sessions::{
     EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,
 };
 pub use state::borrowers::{Inspector, ReplicaReader};
-pub use state::counters::{EngineCounters, QueuedPacketCounters};
+pub use state::counters::{EngineCounters, QueuedPacketCounters, ReversePathDrop};
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::peer_access::PeerAccess;

@@ -5,6 +5,7 @@
 
 mod blocking_rules;
 mod ecmp;
+mod inside_sources;
 mod ipsec;
 mod key;
 mod multicast;
@@ -23,6 +24,7 @@ mod usage;
 
 pub use blocking_rules::BlockingRule;
 pub use ecmp::{PortHashing, select_by_weight};
+pub use inside_sources::KnownProviders;
 pub use ipsec::{IpsecDirection, IpsecPolicies, IpsecPolicy, MaskedPort, PacketTuples};
 pub use key::{PortSelector, RouteKey, TransportSelector};
 pub use multicast::{MulticastRoute, MulticastRoutes, PortSet};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use strum::VariantArray;
 
 /// Prefixes up to this length serve as default routes, as `128.0.0.0/1` and `2000::/3` do.
-const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
+pub(super) const DEFAULT_PREFIX_LEN_MAX: u8 = 3;
 
 /// The action of a route.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -67,6 +67,9 @@ pub struct DroppedFlow {
     pub from_zone: Option<String>,
     /// The destination zone, if it was determined before the drop.
     pub to_zone: Option<String>,
+    /// For the reason `reverse_path`, a sentence that names the source's route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_route: Option<String>,
     /// Packets dropped since the previous line for this flow.
     pub packets: u64,
 }

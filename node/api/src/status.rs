@@ -290,6 +290,10 @@ pub struct DropsResponse {
     pub total: u64,
     /// One entry for every drop reason.
     pub reasons: Vec<DropReasonCount>,
+    /// A sentence about the latest flow that was dropped as `reverse_path`: its ingress interface, its source and the
+    /// source's route.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_reverse_path_drop: Option<String>,
     /// Stalled workers. Their counts date from before the stall, or are missing.
     pub unanswered_workers: Vec<u16>,
 }

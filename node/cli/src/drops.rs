@@ -85,5 +85,12 @@ fn format_dropped_flow(dropped: &DroppedFlow) -> String {
     .map(String::clone);
     let session = dropped.session.as_ref().map(|id| format!("session {id}"));
     let packets = (dropped.packets > 1).then(|| format!("{} packets", dropped.packets));
-    cells.into_iter().chain(rule_or_zones).chain(session).chain(packets).collect::<Vec<_>>().join("  ")
+    cells
+        .into_iter()
+        .chain(rule_or_zones)
+        .chain(session)
+        .chain(packets)
+        .chain(dropped.source_route.clone())
+        .collect::<Vec<_>>()
+        .join("  ")
 }

@@ -124,8 +124,8 @@ pub(crate) struct DraftZone {
     pub(crate) services: Vec<DraftService>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) limit: Option<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) reverse_path: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reverse_path: Option<bool>,
 }
 
 /// A `[[limit]]` table.

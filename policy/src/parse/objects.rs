@@ -118,13 +118,17 @@ pub(crate) fn parse_zones<'t>(
         .map(|(section, name)| {
             let (name, description, text_offset) =
                 (name_or_placeholder(name), section.description(r), section.header_offset);
-            let checks_reverse_path: bool = section.boolean("reverse_path", r).unwrap_or(false);
+            let reverse_path = match section.boolean("reverse_path", r) {
+                Some(true) => tidegate_rules::ReversePath::Strict,
+                Some(false) => tidegate_rules::ReversePath::Off,
+                None => tidegate_rules::ReversePath::Narrow,
+            };
             let zone: Zone = Zone {
                 name,
                 description,
                 permitted_host_services: None,
                 limit: None,
-                checks_reverse_path,
+                reverse_path,
                 text_offset,
             };
             (section, zone)

@@ -218,7 +218,10 @@ fn rule_limit_replaces_source_zone_limit() {
             fixture.policy.evaluate_already_matched_rule(decision.rule.unwrap(), fixture.zone(from), &flow);
         assert_eq!(repeated.unwrap().limit, decision.limit, "{from} to {to}, port {port}");
     }
-    assert_eq!(["a", "b"].map(|zone| fixture.policy.checks_reverse_path(fixture.zone(zone))), [true, false]);
+    assert_eq!(
+        ["a", "b"].map(|zone| fixture.policy.reverse_path(fixture.zone(zone))),
+        [tidegate_rules::ReversePath::Strict, tidegate_rules::ReversePath::Narrow]
+    );
 }
 
 /// Fails if a cluster could accept a key that release 0.4.0 rejects, even one with its default value, or if

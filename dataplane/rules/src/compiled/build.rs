@@ -34,7 +34,7 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
                 name,
                 description,
                 limit: z.limit,
-                checks_reverse_path: z.checks_reverse_path,
+                reverse_path: z.reverse_path,
             })
         })
         .collect::<Result<Box<[_]>, IdsExhausted>>()?;
@@ -80,7 +80,6 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
         limits: file.limits,
         named_limits: file.named_limits.as_slice().into(),
         has_syn_flood_limit: file.named_limits.iter().any(|limit| limit.syn_flood_handshakes > 0),
-        has_reverse_path_check: file.zones.iter().any(|zone| zone.checks_reverse_path),
         groups: file.groups.clone(),
         uplinks: file.uplinks.clone(),
         virtual_services: file.virtual_services.clone(),

@@ -92,7 +92,6 @@ pub struct CompiledPolicy {
     limits: SessionLimitSettings,
     named_limits: Box<[NamedLimit]>,
     has_syn_flood_limit: bool,
-    has_reverse_path_check: bool,
     groups: Vec<crate::RedundancyGroup>,
     uplinks: Vec<crate::Uplink>,
     virtual_services: Arc<crate::VirtualServices>,
@@ -245,10 +244,9 @@ impl Policy {
         self.has_syn_flood_limit
     }
 
-    /// Returns true if the zone sets `reverse_path = true`.
     #[inline]
-    pub fn checks_reverse_path(&self, zone: ZoneId) -> bool {
-        self.has_reverse_path_check && self.find_zone(zone).is_some_and(|zone| zone.checks_reverse_path)
+    pub fn reverse_path(&self, zone: ZoneId) -> crate::ReversePath {
+        self.find_zone(zone).map(|zone| zone.reverse_path).unwrap_or_default()
     }
 
     /// Returns the zone with this ID, or `None` if the policy does not declare it.

@@ -14,7 +14,7 @@ use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{PortId, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::time::Now;
-use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
+use tidegate_rules::{Action, Flow, Policy, PolicyDecision, ReversePath, TimedRules};
 
 /// A flow that has a route and that the policy permits.
 pub(super) struct PermittedFlow {
@@ -180,10 +180,40 @@ impl FlowDecider<'_> {
         if state.is_refused_peer_service(policy, ctx) {
             return Err(Refusal::Silent(DropReason::PeerService));
         }
-        if state.router().paths().is_reply_forbidden(ctx, addressed, &hop) {
+        let flow = PermittedFlow { route, hop, decision, pinhole_match };
+        if self.has_forged_source(state, policy, ctx, &flow)
+            || state.router().paths().is_reply_forbidden(ctx, addressed, &hop)
+        {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }
-        Ok(PermittedFlow { route, hop, decision, pinhole_match })
+        Ok(flow)
+    }
+
+    /// Returns true if the source is an address of the firewall, or belongs to an inside network of another zone. This
+    /// follows the rules, because one with `tcp_checks = false` declares that its replies take another path.
+    #[inline]
+    fn has_forged_source(
+        &self,
+        state: &ShardState,
+        policy: &Policy,
+        ctx: &PacketContext,
+        flow: &PermittedFlow,
+    ) -> bool {
+        let source: Addr = ctx.packet.tuple.src;
+        let is_virtual = || self.nat.virtual_addresses.is_virtual_address(source);
+        match policy.reverse_path(ctx.zone) {
+            ReversePath::Off => false,
+            // The route to a virtual address leads into its zone, so the strict check has passed it.
+            ReversePath::Strict => is_virtual(),
+            // A pinhole admits only the host of a running connection, from that connection's zone.
+            ReversePath::Narrow if flow.decision.skips_tcp_checks || flow.pinhole_match.is_some() => false,
+            ReversePath::Narrow => {
+                let reply = ctx.reply_route_key(Some(flow.hop.port));
+                state.routes.is_inside_other_zone(&reply, ctx.zone, &state.known_providers)
+                    || state.routes.is_local_address(source)
+                    || is_virtual()
+            }
+        }
     }
 
     #[inline(always)]

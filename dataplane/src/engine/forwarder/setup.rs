@@ -11,7 +11,7 @@ use crate::engine::forwarder::park::may_reject_sessionless;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
-use crate::engine::state::counters::EngineCounters;
+use crate::engine::state::counters::{EngineCounters, ReversePathDrop};
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
@@ -86,6 +86,11 @@ impl Forwarder {
         now: Now,
     ) -> Verdict {
         let reason: DropReason = refusal.drop_reason();
+        if reason == DropReason::ReversePath {
+            let (received, real, ingress_port) = (ctx.packet.tuple, ctx.tuple, ctx.ingress_port);
+            state.counters.last_reverse_path_drop =
+                Some(ReversePathDrop { at: now, received, real, ingress_port });
+        }
         match refusal {
             Refusal::NatAddress => {
                 self.transmitter().drop_unmatched_nat_packet(state, frame.data(), ctx, now)

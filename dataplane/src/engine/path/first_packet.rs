@@ -8,7 +8,7 @@ use crate::names::ZoneId;
 use crate::route::{NextHop, PortId, RouteKey, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::session::Direction;
 use crate::session::uplink::{SessionPath, SessionUplink, UplinkTag};
-use tidegate_rules::Policy;
+use tidegate_rules::{Policy, ReversePath};
 
 /// Where the first packet of a flow leaves.
 #[derive(Clone, Copy)]
@@ -22,7 +22,7 @@ pub(in crate::engine) struct FirstHop {
 
 // In these methods, `addressed` is the packet's destination before any translation.
 impl PathSelector<'_> {
-    /// Returns true if the packet's zone sets `reverse_path`, and the route to its source leads elsewhere.
+    /// Returns true if the packet's zone sets `reverse_path = true`, and the route to its source leads elsewhere.
     #[inline]
     pub(in crate::engine) fn fails_reverse_path_check(
         &self,
@@ -31,7 +31,7 @@ impl PathSelector<'_> {
         addressed: Addr,
     ) -> bool {
         let flow = if ctx.tuple.is_nat64() { &ctx.packet.tuple } else { &ctx.tuple };
-        policy.checks_reverse_path(ctx.zone)
+        policy.reverse_path(ctx.zone) == ReversePath::Strict
             && !self.routes.is_reverse_path_in_zone(flow, addressed, ctx.zone)
     }
 

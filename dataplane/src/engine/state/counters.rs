@@ -1,10 +1,13 @@
 //! Engine counters. Each worker has its own non-atomic set, and the node sums them.
 
+use crate::addr::Tuple;
 use crate::drops::DropCounters;
 use crate::engine::alg::AlgCounters;
 use crate::engine::replication::ReplicationCounters;
 use crate::engine::sessions::EarlyExpiryCounters;
+use crate::route::PortId;
 use crate::session::EndReason;
+use crate::time::Now;
 
 /// Counters of one engine since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,6 +81,17 @@ pub struct EngineCounters {
     /// FTP ALG counters (J12).
     pub alg: AlgCounters,
     pub drops: DropCounters,
+    pub last_reverse_path_drop: Option<ReversePathDrop>,
+}
+
+/// A unicast flow that was refused for its source address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReversePathDrop {
+    pub at: Now,
+    pub received: Tuple,
+    /// The flow after destination NAT or NAT64.
+    pub real: Tuple,
+    pub ingress_port: PortId,
 }
 
 impl EngineCounters {
@@ -118,6 +132,7 @@ impl EngineCounters {
             syn_challenges_answered,
             alg,
             drops,
+            last_reverse_path_drop,
         } = other;
         self.sessions_created += sessions_created;
         for (mine, theirs) in self.sessions_ended_by_reason.iter_mut().zip(sessions_ended_by_reason) {
@@ -154,6 +169,8 @@ impl EngineCounters {
         self.syn_challenges_answered += syn_challenges_answered;
         self.alg.add(alg);
         self.drops.add(drops);
+        self.last_reverse_path_drop =
+            self.last_reverse_path_drop.into_iter().chain(*last_reverse_path_drop).max_by_key(|it| it.at);
     }
 }
 

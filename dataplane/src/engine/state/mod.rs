@@ -130,6 +130,7 @@ pub struct ShardState {
     /// The other nodes' own addresses.
     peer_addresses: BTreeSet<Addr>,
     peer_access: peer_access::PeerAccess,
+    pub(in crate::engine) known_providers: crate::route::KnownProviders,
     drained_peers: BTreeSet<u16>,
     pub(in crate::engine) policy: Option<Arc<Policy>>,
     pub(in crate::engine) activation: Activation,
@@ -169,6 +170,7 @@ impl ShardState {
             reconnecting_syns: Default::default(),
             peer_addresses: BTreeSet::new(),
             peer_access: Default::default(),
+            known_providers: Default::default(),
             drained_peers: BTreeSet::new(),
             config,
             policy: None,
@@ -348,6 +350,7 @@ impl ShardState {
     /// entries stay valid unless a session may depend on what has changed.
     pub fn set_routes(&mut self, routes: Arc<RouteSnapshot>) {
         let changes: SnapshotChanges = routes.changes_since(&self.routes, &self.routing.usage);
+        self.known_providers.learn(&self.routes);
         self.routes = routes;
         if changes.has_routing_changed {
             self.routing.change.record(changes.affects_paths);

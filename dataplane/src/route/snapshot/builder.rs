@@ -3,10 +3,10 @@
 use super::{PortInfo, RouteSnapshot, UplinkGateway};
 use crate::addr::{Addr, Mac};
 use crate::route::neighbours::{Adjacency, NeighbourTable};
-use crate::route::table::{Route, RouteDetails, RouteTable};
+use crate::route::table::{DEFAULT_PREFIX_LEN_MAX, Route, RouteDetails, RouteTable};
 use crate::route::tunnels::{TunnelInfo, TunnelTable};
 use crate::route::{
-    IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TableId,
+    IpsecPolicies, MulticastRoutes, PortHashing, PortId, RoutingAction, RoutingRule, TUNNEL_PORT, TableId,
 };
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +36,7 @@ impl SnapshotBuilder {
             source_addresses_by_port: Vec::new(),
             tables: Vec::new(),
             default_route_ports: BTreeSet::new(),
+            default_hops: BTreeSet::new(),
             uplinks: Vec::new(),
             are_uplinks_overridden: [false; 2],
             gateways: Default::default(),
@@ -176,6 +177,14 @@ impl SnapshotBuilder {
                     self.0.default_route_ports.extend(hop.port.map(|port| (port, is_v4)));
                     self.register_gateway(hop.port, hop.gateway);
                 });
+            }
+            for prefix in (0..=DEFAULT_PREFIX_LEN_MAX).flat_map(|len| default.subnets(len)).flatten() {
+                for entry in tables.iter().filter_map(|table| table.entry(&prefix)) {
+                    entry.for_each_hop(|hop| {
+                        let port = hop.port.filter(|port| *port != TUNNEL_PORT);
+                        self.0.default_hops.extend(port.map(|port| (port, is_v4, hop.gateway)));
+                    });
+                }
             }
         }
         for entry in tables.iter().flat_map(RouteTable::entries) {

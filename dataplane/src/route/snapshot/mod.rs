@@ -103,6 +103,9 @@ pub struct RouteSnapshot {
     /// The interfaces that have a default route of any metric in any table, each with true for IPv4 or false
     /// for IPv6.
     pub(super) default_route_ports: BTreeSet<(PortId, bool)>,
+    /// The next hops of those routes, and of short prefixes that serve as default routes: the interface, true for IPv4,
+    /// and the gateway.
+    pub(super) default_hops: BTreeSet<(PortId, bool, Option<Addr>)>,
     pub(super) uplinks: Vec<UplinkGateway>,
     /// For IPv4 and IPv6, true if another default route in the main table takes precedence over the uplinks.
     pub(super) are_uplinks_overridden: [bool; 2],

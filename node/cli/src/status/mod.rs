@@ -160,7 +160,11 @@ pub(super) async fn run_drop_counters(
                 .iter()
                 .map(|d| vec![d.reason.clone(), d.packets.to_string(), d.description.clone()])
                 .chain([vec!["total".to_owned(), drops.total.to_string(), String::new()]]),
-        )
+        ) + &drops
+            .last_reverse_path_drop
+            .as_ref()
+            .map(|it| format!("\nlatest reverse_path drop, {it}\n"))
+            .unwrap_or_default()
     })?;
     Ok(warn_unanswered_workers(&drops.unanswered_workers))
 }

@@ -9,6 +9,7 @@ use super::redundancy::readiness;
 use super::sessions::{capture, drop_watch, hosts};
 use super::sessions::{commands, verify, watch};
 use super::{blocks, cluster, drills, events, explain, gateway, lists, policy, redundancy, remove_stolen};
+use crate::core::source_route::describe_source_route;
 use crate::node::Node;
 use crate::report::metrics::MetricsRenderer;
 use axum::extract::{Request, State};
@@ -21,6 +22,7 @@ use std::sync::Arc;
 use tidegate_api::request::{self, OperatorCaller};
 use tidegate_api::{DropReasonCount, DropsResponse, HealthProbe, Version};
 use tidegate_dataplane::drops::DropCounters;
+use tidegate_dataplane::engine::ReversePathDrop;
 
 /// Builds the router for the control socket, which serves the entire API.
 pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> Router {
@@ -155,5 +157,26 @@ async fn drop_counters(node: Arc<Node>) -> ApiResult<DropsResponse> {
         })
         .collect();
     let total = reasons.iter().map(|drop| drop.packets).sum();
-    Ok(DropsResponse { total, reasons, unanswered_workers: metrics.stalled_workers })
+    let latest = metrics.engine_metrics_by_worker().filter_map(|(_, it)| it.counters.last_reverse_path_drop);
+    let last_reverse_path_drop =
+        latest.max_by_key(|it| it.at).map(|it| describe_reverse_path_drop(&node, &it));
+    Ok(DropsResponse { total, reasons, last_reverse_path_drop, unanswered_workers: metrics.stalled_workers })
+}
+
+fn describe_reverse_path_drop(node: &Node, dropped: &ReversePathDrop) -> String {
+    let ReversePathDrop { at, received, real, ingress_port } = dropped;
+    let (routes, names) =
+        (node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone(), node.name_resolver());
+    format!(
+        "{} s ago on interface {}: {}",
+        node.core.clock.now().0.saturating_sub(at.0) / 1_000,
+        routes.port(*ingress_port).map_or("unknown", |port| &port.name),
+        describe_source_route(
+            &routes,
+            &names.name_registry,
+            names.policy.as_deref(),
+            [received, real],
+            *ingress_port
+        )
+    )
 }

@@ -10,6 +10,7 @@
 //! | `journal` | The persistent event journal behind `tidegate events` |
 //! | `followers` | The state of the services that follow redundancy groups |
 //! | `problems` | Non-fatal problems that `tidegate status` shows |
+//! | `source_route` | Describes the route of a source address that was refused |
 //! | `display` | Converts IDs and sessions to the names and units that operators see |
 
 pub(crate) mod delivery;
@@ -21,6 +22,7 @@ pub(crate) mod list_store;
 pub(crate) mod membership;
 pub(crate) mod problems;
 pub(crate) mod schedule_clock;
+pub(crate) mod source_route;
 
 use crate::core::delivery::UpdateDelivery;
 use crate::core::journal::EventJournal;

@@ -163,7 +163,15 @@ fn zone_settings(file: &PolicyFile, zone: &Zone) -> [(&'static str, String); 3] 
     [
         ("services", describe_services(file, zone)),
         ("limit", limit.map_or("none".to_owned(), |limit| limit.name.to_string())),
-        ("reverse_path", zone.checks_reverse_path.to_string()),
+        (
+            "reverse_path",
+            match zone.reverse_path {
+                tidegate_rules::ReversePath::Strict => "true",
+                tidegate_rules::ReversePath::Off => "false",
+                tidegate_rules::ReversePath::Narrow => "unset (inside addresses of other zones are dropped)",
+            }
+            .to_owned(),
+        ),
     ]
 }
 

@@ -1,5 +1,5 @@
 //! Converts `src-check` and `strict-src-check` to `reverse_path`. Only explicit settings are converted,
-//! because the check that FortiOS performs by default is looser than Tidegate's.
+//! because the check that FortiOS performs by default is looser than `reverse_path = true`.
 
 use super::UnsupportedConstruct;
 use super::output::ImportOutput;
@@ -10,6 +10,7 @@ use super::zones::ZoneTable;
 pub(super) fn write_reverse_path_checks(vdom: Vdom<'_>, zones: &ZoneTable<'_>, out: &mut ImportOutput<'_>) {
     // Asymmetric routing turns the check off.
     if ["asymroute", "asymroute6"].iter().any(|key| vdom.system_setting(key) == Some("enable")) {
+        out.draft.zones.iter_mut().for_each(|zone| zone.reverse_path = Some(false));
         return;
     }
     let strict_line: Option<u32> = vdom
@@ -19,6 +20,13 @@ pub(super) fn write_reverse_path_checks(vdom: Vdom<'_>, zones: &ZoneTable<'_>, o
     for zone in zones.iter() {
         let check_lines: Vec<Option<u32>> =
             zone.interface_entries().map(|interface| check_line(interface, strict_line)).collect();
+        let is_disabled =
+            |entry: Option<&ConfigEntry>| entry.and_then(|it| it.value("src-check")) == Some("disable");
+        if zone.interface_entries().any(is_disabled)
+            && let Some(draft_zone) = out.draft.zones.iter_mut().find(|it| it.name == zone.name)
+        {
+            draft_zone.reverse_path = Some(false);
+        }
         let Some(line) = check_lines.iter().flatten().next().copied() else { continue };
         if check_lines.contains(&None) {
             let reason: String = format!(
@@ -30,7 +38,7 @@ pub(super) fn write_reverse_path_checks(vdom: Vdom<'_>, zones: &ZoneTable<'_>, o
             continue;
         }
         if let Some(draft_zone) = out.draft.zones.iter_mut().find(|it| it.name == zone.name) {
-            draft_zone.reverse_path = true;
+            draft_zone.reverse_path = Some(true);
         }
         let reason: &str = match (strict_line, check_lines.len()) {
             (None, _) => {

@@ -80,7 +80,9 @@ pub(super) fn write_screens(writer: &mut RuleWriter<'_, '_, '_>, root: Statement
         }
         if let Some(draft_zone) = find_draft_zone(writer, zone_name) {
             draft_zone.limit = limit_name;
-            draft_zone.reverse_path |= checks_reverse_path && !only_alarms;
+            if checks_reverse_path && !only_alarms {
+                draft_zone.reverse_path = Some(true);
+            }
         }
     }
 }
@@ -112,7 +114,7 @@ pub(super) fn write_rpf_checks(
         let checks_by_unit: Vec<Vec<StatementId>> = checks_by_unit.unwrap_or_default();
         let Some(first) = checks_by_unit.iter().flatten().next() else { continue };
         let Some(draft_zone) = find_draft_zone(writer, zone) else { continue };
-        draft_zone.reverse_path = true;
+        draft_zone.reverse_path = Some(true);
         if checks_by_unit.len() > 1 {
             let message: &str = "`rpf-check` became `reverse_path`, which compares zones instead of \
                 interfaces, so a source may arrive on any interface of its zone";

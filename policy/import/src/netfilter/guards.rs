@@ -129,7 +129,7 @@ impl<'r> GuardConverter<'r> {
     pub(super) fn write_settings(&self, draft: &mut DraftPolicy) {
         self.limits.write_used_limits(draft);
         for zone in &mut draft.zones {
-            zone.reverse_path = self.reverse_path_zones.contains(&zone.name);
+            zone.reverse_path = self.reverse_path_zones.contains(&zone.name).then_some(true);
         }
     }
 

@@ -22,9 +22,10 @@ crate::table_keys! {
             Implied("`[]` where the key is not required"), format 4;
         /// Limit for the flows that come from this zone, unless their rule sets `limit`.
         "limit": Text(r#"name of a `[[limit]]`, or `"none"`"#), Literal(r#""none""#), format 7;
-        /// If `true`, a new transit flow from this zone is dropped unless the [route back to its
-        /// source](../operating/full-tables.md#reverse-path-check) has a next hop in this zone.
-        "reverse_path": Boolean, Literal("false"), format 7;
+        /// The [check of source addresses](../operating/full-tables.md#reverse-path-check) for new transit flows from
+        /// this zone. With `true`, the route back to the source must have a next hop in this zone. `false` turns the
+        /// default check off.
+        "reverse_path": Boolean, Implied("drops the firewall's own addresses, and those of other zones' inside networks"), format 7;
     }
 
     /// An entry of `services` is a service name, or a table that also restricts the clients.

@@ -26,7 +26,8 @@ fn source_routed_into_other_zone_is_dropped() {
 #[test]
 fn check_applies_only_to_its_zone() {
     // Fails if one zone's `reverse_path` also checks the packets from another zone.
-    let mut lab = overload_lab(&add_keys(&policy_with(""), "inside", "reverse_path = true"), 1000);
+    let policy = add_keys(&policy_with(""), "inside", "reverse_path = true");
+    let mut lab = overload_lab(&add_keys(&policy, "outside", "reverse_path = false"), 1000);
     assert_eq!(drop_reason(send_syn_on(&mut lab, IN, VISITOR, REMOTE_SERVER)), DropReason::ReversePath);
     assert_eq!(send_syn_on(&mut lab, OUT, OFFICE_HOST, WEB_SERVER), Verdict::Transmit(IN));
 }

@@ -4,6 +4,7 @@
 //! This module defines the site's addresses and policies. `network` describes its interfaces and neighbours.
 
 mod declared;
+mod forged_sources;
 mod frames;
 mod ftp_data;
 mod generated;

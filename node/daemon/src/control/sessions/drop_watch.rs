@@ -10,6 +10,7 @@ use crate::control::http::json_lines::{ChunkSender, encode_line, stream_lines};
 use crate::control::http::relay;
 use crate::control::http::relay::{LocalStream, RelayedEndpoint};
 use crate::core::display::{NameResolver, protocol_name};
+use crate::core::source_route::describe_source_route;
 use crate::node::Node;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tidegate_api::{DropLine, DroppedFlow, SessionQuery};
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{PacketDisposition, TappedPacket};
+use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_util::unix_ms;
 use tokio::time::{Instant, sleep};
 
@@ -113,9 +115,10 @@ async fn stream_local_drops(node: &Node, mut taps: NodeTaps, is_unfiltered: bool
         }
         let (names, clock_zero_unix_ms) =
             (node.name_resolver(), unix_ms().saturating_sub(node.core.clock.now().0));
-        let dropped = due
-            .iter()
-            .filter_map(|(packet, packets)| to_drop_line(packet, *packets, &names, clock_zero_unix_ms));
+        let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
+        let dropped = due.iter().filter_map(|(packet, packets)| {
+            to_drop_line(packet, *packets, &names, &routes, clock_zero_unix_ms)
+        });
         let chunk: Vec<u8> =
             dropped.chain(counter_lines).flat_map(|output_line| encode_line(&output_line)).collect();
         if sender.send(Ok(chunk.into())).await.is_err() {
@@ -135,6 +138,7 @@ fn to_drop_line(
     packet: &TappedPacket,
     packets: u64,
     names: &NameResolver,
+    routes: &RouteSnapshot,
     clock_zero_unix_ms: u64,
 ) -> Option<DropLine> {
     let (tuple, reason) = dropped_tuple_and_reason(packet)?;
@@ -155,6 +159,15 @@ fn to_drop_line(
         ingress_interface: port_name(names, packet.port),
         from_zone,
         to_zone,
+        source_route: (reason == DropReason::ReversePath).then(|| {
+            describe_source_route(
+                routes,
+                &names.name_registry,
+                names.policy.as_deref(),
+                [&tuple; 2],
+                packet.port,
+            )
+        }),
         packets,
     })))
 }

@@ -99,10 +99,14 @@ fn only_explicit_source_checks_are_imported() {
             config_table("system interface", interfaces),
             policy_table(&[INBOUND]),
         ]);
-        ["wan", "lan"].map(|zone| setting(&firewall, "zone", zone, "reverse_path").is_some())
+        ["wan", "lan"]
+            .map(|zone| setting(&firewall, "zone", zone, "reverse_path").map(|it| it.to_string() == "true"))
     };
-    assert_eq!(checked_zones("", &[]), [false, false]);
-    assert_eq!(checked_zones("", &["wan; src-check enable"]), [true, false]);
-    assert_eq!(checked_zones("set strict-src-check enable", &["wan; src-check disable"]), [false, true]);
-    assert_eq!(checked_zones("set asymroute enable", &["wan; src-check enable"]), [false, false]);
+    assert_eq!(checked_zones("", &[]), [None, None]);
+    assert_eq!(checked_zones("", &["wan; src-check enable"]), [Some(true), None]);
+    assert_eq!(
+        checked_zones("set strict-src-check enable", &["wan; src-check disable"]),
+        [Some(false), Some(true)]
+    );
+    assert_eq!(checked_zones("set asymroute enable", &["wan; src-check enable"]), [Some(false); 2]);
 }

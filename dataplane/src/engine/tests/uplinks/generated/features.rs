@@ -43,7 +43,8 @@ pub(super) struct Features {
     /// The uplinks' `keep_sessions`, or `None` if they are not declared.
     pub(super) keep_sessions: Option<&'static str>,
     pub(super) protocol: u8,
-    pub(super) checks_reverse_path: bool,
+    /// The key of every zone.
+    pub(super) reverse_path: Option<bool>,
     pub(super) is_active_active: bool,
     /// True if every packet outruns the record of its session.
     pub(super) is_replication_slow: bool,
@@ -82,7 +83,7 @@ impl Choices {
             ]),
             routing: self.pick(&[BackupLine, LoadSharing, RuleForHost, RouteForService, TableForProvider]),
             protocol: self.pick(&[proto::TCP, proto::UDP]),
-            checks_reverse_path: self.pick(&[false, true]),
+            reverse_path: self.pick(&[None, Some(false), Some(true)]),
             is_active_active: self.pick(&[false, true]),
             is_replication_slow: self.pick(&[false, true]),
             event: self.pick(&[
@@ -130,8 +131,9 @@ address = "10.20.0.5"
 impl Features {
     pub(super) fn policy(&self) -> String {
         let uplinks = self.keep_sessions.map(uplink_tables).unwrap_or_default();
+        let key = self.reverse_path.map(|it| format!("\nreverse_path = {it}")).unwrap_or_default();
         format!("{BASE_POLICY}{MORE_POLICY}{PORT_FORWARD}{uplinks}{}", with_nat64(self.scenario.1))
-            .replace("[[zone]]", &format!("[[zone]]\nreverse_path = {}", self.checks_reverse_path))
+            .replace("[[zone]]", &format!("[[zone]]{key}"))
     }
 }
 

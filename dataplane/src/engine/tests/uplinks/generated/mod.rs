@@ -103,9 +103,33 @@ fn exchange(
 
 fn assert_forged_sources_are_refused(office: &mut Office, features: &Features) {
     let family = features.scenario.2;
-    for source in [DMZ_HOST, BRANCH].into_iter().chain(features.checks_reverse_path.then_some(ROUTED_HOST)) {
-        let forged = Tuple { src: ip(source[family]), ..inbound(family, proto::TCP, PUBLIC_B, 5000) };
+    let is_checked = features.reverse_path != Some(false);
+    for source in [DMZ_HOST, BRANCH].into_iter().chain(is_checked.then_some(ROUTED_HOST)) {
+        let forged = Tuple { src: ip(source[family]), ..inbound(family, features.protocol, PUBLIC_B, 5000) };
         assert_eq!(office.send(At(ProviderB), forged, OPENING[0]), Err(DropReason::ReversePath));
+    }
+    // These flows are not translated on arrival.
+    let virtual_address = [GROUP_1[V4][1], GROUP_1[V6][1]];
+    for (from, source, destination) in [
+        (At(ProviderB), HOST, DMZ_HOST),
+        (At(ProviderB), ROUTED_HOST, DMZ_HOST),
+        (At(ProviderB), BRANCH, DMZ_HOST),
+        (At(ProviderB), virtual_address, DMZ_HOST),
+        (Dmz, HOST, REMOTE),
+        (Dmz, PHONE, BRANCH),
+        (At(Lan), DMZ_HOST, REMOTE),
+        (Tunnel, ROUTED_HOST, DMZ_HOST),
+    ]
+    .into_iter()
+    .filter(|_| is_checked)
+    {
+        let forged =
+            Tuple { src: ip(source[family]), ..inbound(family, features.protocol, destination, 5001) };
+        assert_eq!(
+            office.send(from, forged, OPENING[0]),
+            Err(DropReason::ReversePath),
+            "{from:?} {forged:?}"
+        );
     }
 }
 

@@ -2,9 +2,12 @@
 
 use super::{FlowTrace, FlowTracer, TraceEndedEarly};
 use crate::control::explain::address_lists::describe_blocked_prefix;
+use crate::core::source_route::describe_source_route;
 use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
+use tidegate_dataplane::engine::FlowQuery;
+use tidegate_rules::ReversePath;
 
 const UPLINK_LOST: &str = "the existing session can no longer use its uplink, and its public address is not valid on the best route";
 const POLICY_BEHIND: &str = "this node refuses new flows until it has activated the cluster's latest policy";
@@ -12,18 +15,28 @@ const ZONE_MISMATCH: &str = "the flow has a session between other zones, and the
 
 impl FlowTracer<'_> {
     /// Ends the trace. Adds a step for `reason`, unless the last step has already failed.
-    pub(super) fn describe_drop(&self, reason: DropReason, trace: &mut FlowTrace) -> TraceEndedEarly {
+    pub(super) fn describe_drop(
+        &self,
+        query: &FlowQuery,
+        reason: DropReason,
+        trace: &mut FlowTrace,
+    ) -> TraceEndedEarly {
         if trace.explanation.steps.last().is_some_and(|step| step.fails) {
             return trace.finish_dropped(reason.name());
         }
         if reason == DropReason::UplinkLost {
             trace.explanation.uplink = Some(UplinkDetails { port: None, gateway: None, is_lost: true });
         }
-        let (kind, description) = self.failing_step(reason, trace);
+        let (kind, description) = self.failing_step(query, reason, trace);
         trace.drop_at_step(kind, description, reason)
     }
 
-    fn failing_step(&self, reason: DropReason, trace: &FlowTrace) -> (&'static str, String) {
+    fn failing_step(
+        &self,
+        query: &FlowQuery,
+        reason: DropReason,
+        trace: &FlowTrace,
+    ) -> (&'static str, String) {
         let (Tuple { src, dst, .. }, zone) = (trace.real, self.names.zone_name(trace.zones[0]));
         let (port, next_hop) = trace.next_hop.map_or(("?", dst), |(port, hop)| (self.port_name(port), hop));
         let general: String = reason.describe().trim().to_owned();
@@ -32,20 +45,21 @@ impl FlowTracer<'_> {
             DropReason::NatMismatch | DropReason::VirtualAddress | DropReason::ForThisNode => {
                 self.refused_destination(reason, &trace.real, zone)
             }
-            DropReason::ReversePath if trace.decision.is_some() => (
-                "reverse_path",
-                format!(
-                    "{src} belongs to a tunnel or a connected inside network, so replies must not leave by \
-                     the ingress interface"
-                ),
-            ),
-            DropReason::ReversePath => (
-                "reverse_path",
-                format!(
-                    "no route back to {src} leads into zone {zone}, which has `reverse_path = true`; the \
-                     source address is forged, or a route is missing"
-                ),
-            ),
+            DropReason::ReversePath => {
+                let (tuples, ingress) = ([&query.tuple, &trace.real], query.ingress);
+                let route =
+                    describe_source_route(self.routes, self.names, Some(self.policy), tuples, ingress);
+                let setting: &str = match self.policy.reverse_path(trace.zones[0]) {
+                    ReversePath::Strict => ", which has `reverse_path = true`",
+                    ReversePath::Narrow | ReversePath::Off => "",
+                };
+                (
+                    "reverse_path",
+                    format!(
+                        "{route}, but the packet comes from zone {zone}{setting}; the source address is forged, or a route is missing"
+                    ),
+                )
+            }
             DropReason::PeerService => (
                 "services",
                 format!(

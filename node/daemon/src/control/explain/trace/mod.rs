@@ -154,7 +154,7 @@ impl FlowTracer<'_> {
                 trace.explanation.steps.clear();
                 self.trace_local_delivery(&flow.tuple, Some(query.ingress), trace)
             }
-            FlowOutcome::Dropped(reason) => self.describe_drop(reason, trace),
+            FlowOutcome::Dropped(reason) => self.describe_drop(query, reason, trace),
         };
     }
 
@@ -164,7 +164,9 @@ impl FlowTracer<'_> {
         ingress: Option<PortId>,
         steps: &mut FlowTrace,
     ) -> Result<(PortId, ZoneId), TraceEndedEarly> {
-        if self.routes.is_local_address(tuple.src) {
+        // A transit packet that arrives with the node's own address is forged.
+        let is_transit: bool = ingress.is_some() && !self.is_delivered_to_kernel(tuple, ingress);
+        if self.routes.is_local_address(tuple.src) && !is_transit {
             let description = "this node's own address; policy rules do not apply to packets that the node itself \
                         sends";
             steps.add_step(LOCAL_SENDER_STEP_KIND, format!("{} is {description}", tuple.src));

@@ -17,7 +17,9 @@ impl FlowTracer<'_> {
                 trace.real = real;
                 trace.add_step("translation", describe_translation(&query.tuple, &real));
             }
-            FlowStep::SourceAccepted if self.policy.checks_reverse_path(trace.zones[0]) => {
+            FlowStep::SourceAccepted
+                if self.policy.reverse_path(trace.zones[0]) == tidegate_rules::ReversePath::Strict =>
+            {
                 let (source, zone) = (query.tuple.src, self.names.zone_name(trace.zones[0]));
                 trace.add_step("reverse_path", format!("the route back to {source} leads into zone {zone}"));
             }

@@ -253,9 +253,18 @@ fn reverse_path_is_checked_before_route_and_rules() {
         (&*last.kind, last.fails, forged.drop_reason.as_deref()),
         ("reverse_path", true, Some("reverse_path"))
     );
+    assert!(
+        format!("{last:?}").contains("10.0.0.7 has the route 10.0.0.7/32 via 198.51.100.1 on"),
+        "{last:?}"
+    );
     let genuine = trace(&strict, |_| (), "192.0.2.10", 443, None).explanation;
     assert_eq!((&*genuine.outcome, &*genuine.steps[1].kind), ("forwarded", "reverse_path"));
-    assert_eq!(explain(route_source_to_wan, "192.0.2.10", 443).outcome, "forwarded");
+    let unchecked = policy_with_lan_key("reverse_path = false");
+    assert_eq!(
+        trace(&unchecked, route_source_to_wan, "192.0.2.10", 443, None).explanation.outcome,
+        "forwarded"
+    );
+    assert_eq!(explain(route_source_to_wan, "192.0.2.10", 443).drop_reason.as_deref(), Some("reverse_path"));
 }
 
 /// Fails if the trace hides the IPv4 server, the entry, the reason for a refusal, or that a rule is widened.
