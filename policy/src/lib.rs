@@ -16,10 +16,11 @@
 //! | `credentials`, `revocation` | Certificates and password hashes, certificate revocation lists |
 //! | `prefix_index` | Overlap and containment queries on IPv4 prefixes |
 //! | `parse` | One module for each policy table |
-//! | `shadow`, `warnings`, `nat64_rules` | Rules that never match, overlaps, unused names, widened rules |
+//! | `shadow`, `warnings`, `nat64_rules`, `nat64_escape` | Rules that never match, overlaps, unused names, widened rules |
 //! | [`secrets`] | Redaction of passwords and keys |
 //! | `port_references` | Group interfaces and peer prefixes, which only the nodes can validate |
 //! | [`peer_tables`] | WireGuard peers that a new policy would remove, and carrying them over |
+//! | [`peer_records`] | Which peers came from a file, and which keys were revoked |
 //! | [`origin`], [`lost_update`] | The revision that a file was exported from, and the later changes that it lacks |
 //! | [`restore`] | The order in which a policy and its address lists are restored |
 //!
@@ -33,10 +34,12 @@ mod fields;
 pub mod keys;
 pub mod location;
 pub mod lost_update;
+mod nat64_escape;
 mod nat64_rules;
 pub mod origin;
 mod parse;
 mod peer_range;
+pub mod peer_records;
 pub mod peer_tables;
 mod port_references;
 mod prefix_index;

@@ -9,12 +9,24 @@ use toml::de::{DeTable, DeValue};
 /// Returns the bytes to delete from `text` in order to remove the peer `name`, or `None` if there is no such
 /// peer. Comments above and below the peer's table are not included, because they may describe other tables.
 pub fn wireguard_peer_range(text: &str, name: &str) -> Option<Range<usize>> {
-    let document: Spanned<DeTable<'_>> = DeTable::parse(text).ok()?;
-    let section: &DeTable<'_> = document.get_ref().get("wireguard")?.get_ref().as_table()?;
-    let peer: &Spanned<DeValue<'_>> =
-        array_elements_or_single_value(section.get("peer")?).iter().find(|peer| {
-            peer.get_ref().as_table().and_then(|table| table.get("name")?.get_ref().as_str()) == Some(name)
-        })?;
+    wireguard_peer_ranges(text, |it| it == name).into_iter().next()
+}
+
+/// Like [`wireguard_peer_range`], for all peers with a wanted name, in text order.
+pub(crate) fn wireguard_peer_ranges(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<Range<usize>> {
+    let document: Option<Spanned<DeTable<'_>>> = DeTable::parse(text).ok();
+    let peers: Option<&Spanned<DeValue<'_>>> =
+        document.as_ref().and_then(|it| it.get_ref().get("wireguard")?.get_ref().as_table()?.get("peer"));
+    let wanted = peers.into_iter().flat_map(array_elements_or_single_value).filter(|peer| {
+        peer.get_ref()
+            .as_table()
+            .and_then(|table| table.get("name")?.get_ref().as_str())
+            .is_some_and(&is_wanted)
+    });
+    wanted.filter_map(|peer| table_range(text, peer)).collect()
+}
+
+fn table_range(text: &str, peer: &Spanned<DeValue<'_>>) -> Option<Range<usize>> {
     let span: Range<usize> = peer.span();
     if text[span.start..].starts_with('{') {
         // An inline table is an element of a list, so its comma must go too.

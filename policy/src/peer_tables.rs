@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::iter::Rev;
 use std::ops::Range;
 use std::str::SplitInclusive;
-use tidegate_rules::OLD_SERVER_ADDRESS_SET;
+use tidegate_rules::{OLD_SERVER_ADDRESS_SET, PublicKey};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -21,6 +21,12 @@ pub struct PeerTable {
     public_key: String,
     /// The table with its header and the comment lines directly above it, ending in a line break.
     text: String,
+}
+
+impl PeerTable {
+    pub fn key(&self) -> Option<PublicKey> {
+        self.public_key.parse().ok()
+    }
 }
 
 /// Returns the peers of `active` that `proposed` has neither by name nor by public key, in text order. A peer
@@ -73,7 +79,8 @@ fn reservations(text: &str) -> Vec<(String, String)> {
     sets.into_iter().flat_map(array_elements_or_single_value).filter_map(read).collect()
 }
 
-fn peer_tables(text: &str) -> Vec<PeerTable> {
+/// Returns the peers of `text`, in text order.
+pub fn peer_tables(text: &str) -> Vec<PeerTable> {
     let document: Option<Spanned<DeTable<'_>>> =
         text.contains("wireguard").then(|| DeTable::parse(text).ok()).flatten();
     let peers: Option<&Spanned<DeValue<'_>>> =

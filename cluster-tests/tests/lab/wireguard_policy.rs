@@ -53,11 +53,11 @@ fn wrong_public_key_leaves_tunnels_running() {
     let without_bob = before.rsplit_once("[[wireguard.peer]]").unwrap().0;
     let wrong_key = PeerKeys::new().unwrap().public.to_string();
     let file = write_file(node, "wrong.toml", &without_bob.replace(&key, &wrong_key));
-    let refused = expect_code(node, &["policy", "apply", &file], 4);
+    let refused = expect_code(node, &["policy", "apply", &file, "--remove-peers"], 4);
     assert!(refused.stderr.contains("no node has the private key"), "{refused:?}");
     assert_eq!(export(node), before);
 
-    let forced = expect_code(node, &["policy", "apply", &file, "--yes"], 0);
+    let forced = expect_code(node, &["policy", "apply", &file, "--yes", "--remove-peers"], 0);
     assert!(forced.stderr.contains("not installed on these nodes"), "{forced:?}");
     wait_until("the node reports the wrong key", || {
         node.tidegate(&["status"]).unwrap().stdout.contains("keeps using the previous key")
@@ -100,7 +100,8 @@ fn applying_a_file_keeps_or_names_peers() {
     assert_eq!(export(node), in_git);
 
     fixture.add_peer("cy", &[]);
-    let scripted = expect_code(node, &["policy", "apply", &file], 0);
+    expect_code(node, &["policy", "apply", &file], 4);
+    let scripted = expect_code(node, &["policy", "apply", &file, "--remove-peers"], 0);
     assert!(scripted.stderr.contains("removes 1 WireGuard peer: cy"), "{scripted:?}");
 }
 

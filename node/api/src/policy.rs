@@ -3,6 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tidegate_policy::diagnostic::Diagnostic;
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_rules::PublicKey;
 
 /// Result of `policy check FILE`.
@@ -161,6 +162,11 @@ pub struct PolicyText {
     /// node.
     #[serde(rename = "origin", default, skip_serializing_if = "Option::is_none")]
     pub export_header: Option<String>,
+    /// The public keys of the WireGuard peers that commands have added and no applied file has contained.
+    /// Present only for a cluster's active policy, if the request names no revision.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Vec<String>>")]
+    pub added_peers: Option<Vec<PublicKey>>,
 }
 
 /// Result of `policy diff FILE|REV [REV]`.
@@ -198,7 +204,7 @@ pub struct PolicyReload {
 }
 
 /// Request body of `policy apply`.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
     /// The file name as the operator gave it, for diagnostics.
@@ -223,10 +229,26 @@ pub struct ApplyRequest {
     /// One line of up to 200 characters for the history.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// Accept zones without `services`, because the text is a stored policy or differs from one only in its
-    /// WireGuard peers.
+    /// The text is a stored policy, or differs from one only in its WireGuard peers. Zones without `services` and
+    /// restrictions that hosts escape through NAT64 are then only warnings.
     #[serde(default, skip_serializing_if = "is_false")]
-    pub allow_missing_services: bool,
+    pub is_stored_policy: bool,
+    /// How the text treats the WireGuard peers.
+    #[serde(default, skip_serializing_if = "PeerMode::is_default")]
+    pub peer_mode: PeerMode,
+    /// The public keys of the peers that the client has copied from the active policy into the file. They
+    /// still count as added by a command.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(with = "Vec<String>")]
+    pub kept_peers: Vec<PublicKey>,
+}
+
+/// Counts and names WireGuard peers for a message. A long list is cut short.
+pub fn describe_wireguard_peers(names: &[String]) -> String {
+    const NAMES_SHOWN_MAX: usize = 50;
+    let (shown, rest) = names.split_at(names.len().min(NAMES_SHOWN_MAX));
+    let rest: String = if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
+    format!("{}: {}{rest}", crate::format_count(names.len() as u64, "WireGuard peer"), shown.join(", "))
 }
 
 /// Request body of `policy rollback`.

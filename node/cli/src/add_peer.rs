@@ -17,6 +17,7 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{PolicyChangeResponse, PolicyText, UnansweredNode};
 use tidegate_gateway::wireguard::public_key;
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_rules::{PolicyFile, PublicKey, SecretKey, WireGuardEndpoint, WireGuardSettings};
 
 /// The peer's `PersistentKeepalive`, in seconds. It keeps the peer's NAT mapping open, so that a new active
@@ -89,7 +90,7 @@ pub(super) async fn run(
     if args.apply {
         let command: String = format!("gateway add-peer {}", args.name);
         let applied: PolicyChangeResponse =
-            apply_edited_policy(client, command, active.revision, text, yes).await?;
+            apply_edited_policy(client, command, active.revision, text, PeerMode::Admit, yes).await?;
         peer.policy_revision = Some(applied.revision);
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
         peer.unanswered_nodes = applied.unanswered_nodes;

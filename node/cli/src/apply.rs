@@ -5,6 +5,7 @@ use super::missed_change::warn_member_missed_change;
 use super::output::{policy_confirmation_reminder, print, print_json, print_table};
 use super::policy::read_valid_policy;
 use super::policy_peers::{review_apply, review_rollback};
+use super::policy_request::send_apply;
 use super::{OutputFormat, candidate};
 use crate::args::policy::saturating_millis;
 use std::path::Path;
@@ -17,6 +18,7 @@ use tidegate_api::{
     RollbackRequest,
 };
 use tidegate_policy::diagnostic::{Diagnostic, render};
+use tidegate_policy::peer_records::PeerMode;
 
 /// Maximum number of diff lines printed after a change.
 const DIFF_LINES_SHOWN_MAX: usize = 100;
@@ -29,6 +31,7 @@ pub(super) struct ApplyArgs<'a> {
     pub(super) confirm_within: Option<Duration>,
     pub(super) base_revision: Option<u32>,
     pub(super) keep_peers: bool,
+    pub(super) peer_mode: PeerMode,
     pub(super) comment: Option<String>,
     pub(super) yes: bool,
 }
@@ -44,7 +47,9 @@ impl ApplyArgs<'_> {
             confirm_within_ms: to_millis(self.confirm_within),
             allow_lockout: self.yes,
             comment: self.comment.clone(),
-            allow_missing_services: false,
+            is_stored_policy: false,
+            peer_mode: self.peer_mode,
+            kept_peers: Vec::new(),
         })
     }
 }
@@ -62,7 +67,7 @@ pub(super) async fn run_apply(
 ) -> CommandResult {
     let mut request = args.to_request()?;
     review_apply(client, &mut request, args.keep_peers).await?;
-    let mut applied: PolicyChangeResponse = client.query(request::ApplyPolicy, &request).await?;
+    let mut applied: PolicyChangeResponse = send_apply(client, &request).await?;
     print_warnings(&applied.warnings, Some(&request.text));
     let Some(watch_duration) = args.watch_duration else {
         return print_policy_change_outcome(output, &applied, "applied");
@@ -82,26 +87,10 @@ pub(super) async fn run_apply(
     result
 }
 
-/// Sends a request that has `allow_missing_services`. A daemon before 0.11.0 rejects that field and does not need
-/// it, so it gets the request again without the field.
-pub(super) async fn apply_stored_policy(
-    client: &ControlClient,
-    request: ApplyRequest,
-) -> Result<PolicyChangeResponse, CommandFailure> {
-    match client.query(request::ApplyPolicy, &request).await {
-        Err(failure) if failure.message.contains("allow_missing_services") => {
-            client
-                .query(request::ApplyPolicy, &ApplyRequest { allow_missing_services: false, ..request })
-                .await
-        }
-        result => result,
-    }
-}
-
 /// Shows the diff and the effect of a change on stderr. The daemon runs all of its checks.
 pub(super) async fn preview(client: &ControlClient, args: &ApplyArgs<'_>) -> Result<(), CommandFailure> {
     let request = ApplyRequest { dry_run: true, ..args.to_request()? };
-    let result = client.query(request::ApplyPolicy, &request).await?;
+    let result = send_apply(client, &request).await?;
     print_warnings(&result.warnings, Some(&request.text));
     let effect = result.effect_on_sessions.as_ref().map(describe_effect_on_sessions);
     eprint!("{}{}", result.diff.unwrap_or_default(), effect.unwrap_or_default());

@@ -66,6 +66,7 @@ mod policy;
 mod policy_backup;
 mod policy_edit;
 mod policy_peers;
+mod policy_request;
 mod policy_restore;
 mod probe;
 mod prompt;
@@ -111,13 +112,14 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::markup::escape_line;
 use tidegate_api::{EventQuery, ExplainQuery, SessionQuery, Version};
+use tidegate_policy::peer_records::PeerMode;
 
 /// Entry points for the commands that the daemon crate implements, since this crate does not depend on it.
 pub struct DaemonEntryPoints {
     /// Implements `run`, given the path of the node configuration.
     pub run_daemon: fn(&Path) -> Result<(), CommandFailure>,
-    /// Returns the reasons why `run` would refuse a valid node configuration, for `node check`.
-    pub find_startup_errors: fn(&tidegate_config::Config) -> Vec<String>,
+    /// Predicts what `run` would do with a valid node configuration, for `node check`.
+    pub predict_startup: fn(&tidegate_config::Config) -> tidegate_config::startup::StartupPrediction,
     /// Implements `hold-parent`, which the daemon spawns during a drill. The child process stops the daemon
     /// with SIGSTOP, and resumes it after the given number of milliseconds.
     pub pause_parent: fn(u64) -> Result<(), CommandFailure>,
@@ -213,7 +215,7 @@ fn dispatch_command(cli: Cli, daemon: &DaemonEntryPoints) -> CommandResult {
         Command::HoldParent { ms } => (daemon.pause_parent)(ms).map(|()| Exit::Ok),
         Command::Cluster(ClusterCommand::Reissue { config }) => reissue::run(&config, output),
         Command::Node(NodeCommand::Check { config }) => {
-            node_check::run(&config, daemon.find_startup_errors, output)
+            node_check::run(&config, daemon.predict_startup, output)
         }
         Command::Tunnel(command) => tunnel::run(command, output),
         Command::Port(PortCommand::Release { interfaces, keep_rules }) => {
@@ -346,6 +348,7 @@ async fn dispatch_policy(
             confirm_within,
             base: base_revision,
             keep_peers,
+            remove_peers,
             comment,
         } => {
             let apply_args = apply::ApplyArgs {
@@ -355,6 +358,7 @@ async fn dispatch_policy(
                 confirm_within,
                 base_revision,
                 keep_peers,
+                peer_mode: if remove_peers { PeerMode::RemovePeers } else { PeerMode::File },
                 comment,
                 yes,
             };

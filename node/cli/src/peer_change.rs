@@ -1,12 +1,13 @@
 //! The steps that `gateway add-peer`, `remove-peer` and `import` share: validating and applying an edited
 //! copy of the active policy.
 
-use super::apply::apply_stored_policy;
+use super::policy_request::send_apply;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::{ApplyRequest, PolicyChangeResponse, PolicyHistory, PolicyText, PolicyTextQuery, request};
 use tidegate_config::policy::{CheckedPolicy, check_committed_policy};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_rules::{PolicyFile, WireGuardSettings};
 
 /// Returns the text of the active policy, in which secrets are redacted, and the parsed policy.
@@ -66,6 +67,7 @@ pub(super) async fn apply_edited_policy(
     command: String,
     base: u32,
     text: String,
+    peer_mode: PeerMode,
     allow_lockout: bool,
 ) -> Result<PolicyChangeResponse, CommandFailure> {
     let history: PolicyHistory = client.get(request::PolicyHistory).await?;
@@ -85,7 +87,9 @@ pub(super) async fn apply_edited_policy(
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout,
-        allow_missing_services: true,
+        is_stored_policy: true,
+        peer_mode,
+        kept_peers: Vec::new(),
     };
-    apply_stored_policy(client, request).await
+    send_apply(client, &request).await
 }

@@ -25,10 +25,11 @@ use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::diff as diff_texts;
 use tidegate_policy::FILE_BYTES_MAX;
 use tidegate_policy::diagnostic::{Diagnostic, Severity, render};
-use tidegate_policy::origin::without_origin_headers;
+use tidegate_policy::origin::without_reserved_comments;
+use tidegate_policy::peer_records::without_peer_records;
 use tidegate_policy::secrets::redact;
 use tidegate_policy::text::TextError;
-use tidegate_rules::PolicyFile;
+use tidegate_rules::{PolicyFile, PublicKey};
 
 /// Runs `policy check FILE`, which needs no daemon. The diagnostics are the command's output, so they go to
 /// stdout.
@@ -309,6 +310,7 @@ struct DiffSide {
     revision: Option<u32>,
     file_name: Option<String>,
     text: String,
+    added_peers: Option<Vec<PublicKey>>,
 }
 
 async fn fetch_revision(client: &ControlClient, number: Option<u32>) -> Result<DiffSide, CommandFailure> {
@@ -319,7 +321,9 @@ async fn fetch_revision(client: &ControlClient, number: Option<u32>) -> Result<D
         label: format!("revision {}{active_note}", policy.revision),
         revision: Some(policy.revision),
         file_name: None,
-        text: policy.text,
+        // A daemon before 0.11.0 does not hide the peer records that other members write.
+        text: without_peer_records(&policy.text).into_owned(),
+        added_peers: policy.added_peers,
     })
 }
 
@@ -344,8 +348,8 @@ pub(super) async fn run_diff(
             let (name, text) = read_valid_policy(Path::new(first), "is not a valid policy")?;
             // Strip the header comment that `policy export` adds, and redact secrets, as the daemon does for
             // its revisions, so that the diff shows only real changes.
-            let text = redact(&without_origin_headers(&text)).into_owned();
-            DiffSide { label: name.clone(), revision: None, file_name: Some(name), text }
+            let text = redact(&without_reserved_comments(&text)).into_owned();
+            DiffSide { label: name.clone(), revision: None, file_name: Some(name), text, added_peers: None }
         }
     };
     let (before, mut after) = match second {
@@ -353,7 +357,8 @@ pub(super) async fn run_diff(
         None => (fetch_revision(client, None).await?, first_side),
     };
     if keep_peers {
-        after.text = with_kept_peers(&after.label, &after.text, &before.text)?;
+        after.text =
+            with_kept_peers(&after.label, &after.text, &before.text, before.added_peers.as_deref())?.0;
     }
     let diff = diff_texts(&before.label, &before.text, &after.label, &after.text);
     let (revision, with_revision) = (before.revision.unwrap_or_default(), after.revision);
@@ -377,6 +382,7 @@ pub(super) async fn run_export(
 ) -> CommandResult {
     let query = PolicyTextQuery { revision };
     let mut policy: PolicyText = client.query(request::PolicyText, &query).await?;
+    policy.text = without_peer_records(&policy.text).into_owned();
     if omit_header {
         policy.export_header = None;
     }

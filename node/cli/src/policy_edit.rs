@@ -9,6 +9,7 @@ use std::time::Duration;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{PolicyTextQuery, request};
+use tidegate_policy::peer_records::PeerMode;
 
 pub(super) async fn run(
     client: &ControlClient,
@@ -35,6 +36,7 @@ pub(super) async fn run(
         confirm_within,
         base_revision: Some(active.revision),
         keep_peers: false,
+        peer_mode: PeerMode::Edit,
         comment,
         yes,
     };

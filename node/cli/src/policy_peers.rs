@@ -1,38 +1,62 @@
 //! Keeps a policy change from removing WireGuard peers unnoticed, and implements `--keep-peers`.
 
+use super::policy_request::send_apply;
 use super::prompt::{can_prompt, confirm};
+use std::collections::BTreeSet;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, Exit};
-use tidegate_api::{ApplyRequest, PolicyText, PolicyTextQuery, RollbackRequest, format_count, request};
+use tidegate_api::{
+    ApplyRequest, PolicyText, PolicyTextQuery, RollbackRequest, describe_wireguard_peers, request,
+};
 use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_committed_policy};
 use tidegate_policy::diagnostic::{Severity, render};
 use tidegate_policy::origin::origin_headers;
-use tidegate_policy::peer_tables::{PeerTable, append_peers, append_reservations, missing_peers};
+use tidegate_policy::peer_records::PeerMode;
+use tidegate_policy::peer_tables::{
+    PeerTable, append_peers, append_reservations, missing_peers, peer_tables,
+};
+use tidegate_rules::PublicKey;
 
-/// Maximum number of peers that a message names.
-const PEER_NAMES_SHOWN_MAX: usize = 50;
+/// The active revision, which is 0 with an empty text if there is none.
+#[derive(Default)]
+pub(super) struct ActivePolicy {
+    pub(super) revision: u32,
+    /// The text with its secrets redacted.
+    pub(super) text: String,
+    /// The keys that commands have added. `None` if the daemon does not record them.
+    added_peers: Option<Vec<PublicKey>>,
+}
 
-/// Compares the peers of `change` with the active ones. With `keep_peers`, adds the missing peers to the text.
-/// Otherwise names them, and asks for confirmation on a terminal. If the result depends on the active
-/// revision, makes that revision the base of `change`, so that a concurrent change is not overwritten.
+/// Compares the peers of `change` with the active ones. With `keep_peers`, appends those that commands have
+/// added. Names the peers that are removed, and asks for confirmation on a terminal. If the result depends on the
+/// active revision, makes that revision the base of `change`, so that a concurrent change is not overwritten.
 pub(super) async fn review_apply(
     client: &ControlClient,
     change: &mut ApplyRequest,
     keep_peers: bool,
 ) -> Result<(), CommandFailure> {
-    let (revision, active): (u32, String) = fetch_active_policy(client).await?;
+    let ActivePolicy { revision, text: active, added_peers } = fetch_active_policy(client).await?;
     if keep_peers {
-        change.text = with_kept_peers(&change.file, &change.text, &active)?;
-    } else {
-        let help: &str = "to keep the peers, apply the policy with `tidegate policy apply --keep-peers`";
-        let may_ask: bool = !change.dry_run && !change.allow_lockout;
-        if !confirm_removal(&missing_peers(&active, &change.text), help, may_ask)? {
-            return Ok(());
-        }
+        (change.text, change.kept_peers) =
+            with_kept_peers(&change.file, &change.text, &active, added_peers.as_deref())?;
+    }
+    let removed: Vec<PeerTable> =
+        removed_peers(&active, &change.text, added_peers.as_deref().unwrap_or_default());
+    let may_keep: bool = !keep_peers
+        && change.peer_mode == PeerMode::File
+        && !only_added(removed.clone(), added_peers.as_deref()).is_empty();
+    let help: Option<&str> = may_keep.then_some("`--keep-peers` keeps the peers that commands have added");
+    let may_ask: bool = !change.dry_run && !change.allow_lockout && change.peer_mode != PeerMode::RemovePeers;
+    let is_confirmed: bool = confirm_removal(&removed, help, may_ask)?;
+    if is_confirmed && change.peer_mode == PeerMode::File {
+        change.peer_mode = PeerMode::RemovePeers;
+    }
+    if !is_confirmed && !keep_peers {
+        return Ok(());
     }
     if change.expected_active_revision.is_none() && origin_headers(&change.text).next().is_some() {
         // A base revision disables the daemon's check for an outdated export, so run that check first.
-        client.query(request::ApplyPolicy, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
+        send_apply(client, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     }
     pin_base_revision(&mut change.expected_active_revision, revision)
 }
@@ -42,29 +66,49 @@ pub(super) async fn review_rollback(
     client: &ControlClient,
     change: &mut RollbackRequest,
 ) -> Result<(), CommandFailure> {
-    let (revision, active): (u32, String) = fetch_active_policy(client).await?;
+    let ActivePolicy { revision, text: active, .. } = fetch_active_policy(client).await?;
     if missing_peers(&active, "").is_empty() {
         return Ok(());
     }
     let target: PolicyText =
         client.query(request::PolicyText, &PolicyTextQuery { revision: Some(change.revision) }).await?;
     let help: String = format!(
-        "to keep the peers, save `tidegate policy export {} --no-header`, and apply it with `--keep-peers`",
+        "to keep the peers that commands have added, save `tidegate policy export {}`, and apply it with \
+         `--keep-peers --base {revision}`",
         change.revision
     );
-    if confirm_removal(&missing_peers(&active, &target.text), &help, !change.allow_lockout)? {
+    if confirm_removal(&missing_peers(&active, &target.text), Some(&help), !change.allow_lockout)? {
         pin_base_revision(&mut change.expected_active_revision, revision)?;
     }
     Ok(())
 }
 
-/// Returns the number and the redacted text of the active revision, or 0 and an empty text if there is none.
-pub(super) async fn fetch_active_policy(client: &ControlClient) -> Result<(u32, String), CommandFailure> {
+pub(super) async fn fetch_active_policy(client: &ControlClient) -> Result<ActivePolicy, CommandFailure> {
     match client.query(request::PolicyText, &PolicyTextQuery::default()).await {
-        Ok(policy) => Ok((policy.revision, policy.text)),
-        Err(failure) if failure.exit_code == Exit::Degraded => Ok((0, String::new())),
+        Ok(PolicyText { revision, text, added_peers, .. }) => {
+            Ok(ActivePolicy { revision, text, added_peers })
+        }
+        Err(failure) if failure.exit_code == Exit::Degraded => Ok(ActivePolicy::default()),
         Err(failure) => Err(failure),
     }
+}
+
+/// Returns the peers that `text` lacks, and the `added` ones whose names it gives to other keys.
+fn removed_peers(active: &str, text: &str, added: &[PublicKey]) -> Vec<PeerTable> {
+    let missing: BTreeSet<String> = missing_peers(active, text).into_iter().map(|peer| peer.name).collect();
+    let present: BTreeSet<PublicKey> = peer_tables(text).iter().filter_map(PeerTable::key).collect();
+    let lost: BTreeSet<&PublicKey> = added.iter().filter(|key| !present.contains(key)).collect();
+    let mut peers: Vec<PeerTable> = peer_tables(active);
+    peers.retain(|peer| missing.contains(&peer.name) || peer.key().is_some_and(|key| lost.contains(&key)));
+    peers
+}
+
+/// Returns those of `peers` that commands have added, or all of them if the daemon cannot tell.
+fn only_added(mut peers: Vec<PeerTable>, added: Option<&[PublicKey]>) -> Vec<PeerTable> {
+    if let Some(added) = added.map(BTreeSet::from_iter) {
+        peers.retain(|peer| peer.key().is_some_and(|key| added.contains(&key)));
+    }
+    peers
 }
 
 fn pin_base_revision(base: &mut Option<u32>, active: u32) -> Result<(), CommandFailure> {
@@ -78,42 +122,43 @@ fn pin_base_revision(base: &mut Option<u32>, active: u32) -> Result<(), CommandF
 
 /// Names the `removed` peers on stderr. Returns true if the operator was asked and agreed, and fails with exit
 /// code 4 if the operator declined.
-fn confirm_removal(removed: &[PeerTable], help: &str, may_ask: bool) -> Result<bool, CommandFailure> {
+fn confirm_removal(removed: &[PeerTable], help: Option<&str>, may_ask: bool) -> Result<bool, CommandFailure> {
     if removed.is_empty() {
         return Ok(false);
     }
-    eprintln!("warning: this change removes {}\n  help: {help}", describe_peers(removed));
+    let help: String = help.map_or(String::new(), |help| format!("\n  help: {help}"));
+    eprintln!("warning: this change removes {}{help}", describe_peers(removed));
     let should_ask: bool = may_ask && can_prompt();
     confirm(!should_ask, "Remove these peers?")?;
     Ok(should_ask)
 }
 
 fn describe_peers(peers: &[PeerTable]) -> String {
-    let names: Vec<&str> = peers.iter().take(PEER_NAMES_SHOWN_MAX).map(|peer| peer.name.as_str()).collect();
-    let rest: String = match peers.len() - names.len() {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    format!("{}: {}{rest}", format_count(peers.len() as u64, "WireGuard peer"), names.join(", "))
+    describe_wireguard_peers(&peers.iter().map(|peer| peer.name.clone()).collect::<Vec<String>>())
 }
 
-/// Returns `text` with the peers that only `active` has, and names these peers on stderr. Their preshared keys
-/// stay placeholders, which the daemon fills in. Fails if the result is not a valid policy.
-pub(super) fn with_kept_peers(name: &str, text: &str, active: &str) -> Result<String, CommandFailure> {
-    let kept: Vec<PeerTable> = missing_peers(active, text);
+/// Returns `text` with the `added` peers that only `active` has, and their keys. Names these peers on stderr.
+/// Their preshared keys stay placeholders, which the daemon fills in. Fails if the result is not a valid policy.
+pub(super) fn with_kept_peers(
+    name: &str,
+    text: &str,
+    active: &str,
+    added: Option<&[PublicKey]>,
+) -> Result<(String, Vec<PublicKey>), CommandFailure> {
+    let kept: Vec<PeerTable> = only_added(missing_peers(active, text), added);
     if kept.is_empty() {
-        return Ok(text.to_owned());
+        return Ok((text.to_owned(), Vec::new()));
     }
     let merged: String = append_reservations(&append_peers(text, &kept), active);
     let (diagnostics, parsed): CheckedPolicy = check_at_current_time(name, &merged);
     if parsed.is_some() {
         eprintln!("keeping {}", describe_peers(&kept));
-        return Ok(merged);
+        return Ok((merged, kept.iter().filter_map(PeerTable::key).collect()));
     }
     if check_committed_policy(name, text).1.is_some_and(|policy| policy.wireguard.is_none()) {
         return Err(CommandFailure::usage_error(format!(
             "cannot keep the peers, because {name} has no [wireguard] section; nothing was changed\n  \
-             help: add the section, or leave out `--keep-peers` to remove the peers"
+             help: add the section, or pass `--remove-peers` in place of `--keep-peers`"
         )));
     }
     Err(CommandFailure::usage_error(format!(
@@ -141,7 +186,7 @@ mod tests {
     #[test]
     fn keeping_peers_needs_a_wireguard_section() {
         let active: &str = "[wireguard]\n[[wireguard.peer]]\nname = \"ann\"\npublic_key = \"A\"\n";
-        let failure: CommandFailure = with_kept_peers("p", "[limits]\n", active).unwrap_err();
+        let failure: CommandFailure = with_kept_peers("p", "[limits]\n", active, None).unwrap_err();
         assert!(failure.message.contains("p has no [wireguard] section"), "{failure}");
     }
 }

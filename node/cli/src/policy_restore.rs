@@ -2,11 +2,12 @@
 //! [`tidegate_policy::restore`].
 
 use super::OutputFormat;
-use super::apply::{apply_stored_policy, warn_nodes_not_enforcing_revision};
+use super::apply::warn_nodes_not_enforcing_revision;
 use super::blocks::describe_unconfirmed_nodes;
 use super::output::print_as_json_or_text;
 use super::policy_backup::BackupSummary;
-use super::policy_peers::{fetch_active_policy, review_apply};
+use super::policy_peers::{ActivePolicy, fetch_active_policy, review_apply};
+use super::policy_request::send_apply;
 use super::prompt::{confirm, require_yes_or_terminal};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,6 +25,7 @@ use tidegate_api::{
 };
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::diagnostic::render;
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_policy::restore::{ListContents, ListSupport, PolicyAndLists, RestoreStep, plan_restore};
 use tokio::time::Instant;
 
@@ -54,7 +56,7 @@ pub(super) async fn run_restore(
     let text: String = read_utf8(file, BACKUP_BYTES_MAX).map_err(|error| invalid(error.to_string()))?;
     let (backup, wanted): (PolicyBackup, PolicyAndLists) = parse_backup(&text).map_err(invalid)?;
     let is_older_daemon: bool = check_cluster_and_detect_older_daemon(client).await?;
-    let (revision, policy): (u32, String) = fetch_active_policy(client).await?;
+    let ActivePolicy { revision, text: policy, .. } = fetch_active_policy(client).await?;
     let mut change: ApplyRequest = ApplyRequest {
         comment: None,
         file: format!("policy in {name}"),
@@ -63,10 +65,12 @@ pub(super) async fn run_restore(
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: yes,
-        allow_missing_services: true,
+        is_stored_policy: true,
+        peer_mode: PeerMode::Restore,
+        kept_peers: Vec::new(),
     };
     let preview: PolicyChangeResponse =
-        apply_stored_policy(client, ApplyRequest { dry_run: true, ..change.clone() }).await?;
+        send_apply(client, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
     let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
@@ -260,7 +264,7 @@ impl Restore<'_> {
             allow_lockout: true,
             ..self.change.clone()
         };
-        let applied: PolicyChangeResponse = apply_stored_policy(self.client, change).await?;
+        let applied: PolicyChangeResponse = send_apply(self.client, &change).await?;
         self.revision = applied.revision;
         match warn_nodes_not_enforcing_revision(&applied) {
             Exit::Ok => {}

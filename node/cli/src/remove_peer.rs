@@ -8,6 +8,7 @@ use std::ops::Range;
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{PolicyChangeResponse, PolicyText, UnansweredNode};
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_policy::wireguard_peer_range;
 use tidegate_rules::PolicyFile;
 
@@ -45,7 +46,7 @@ pub(super) async fn run(
     if args.apply {
         let command: String = format!("gateway remove-peer {}", peer.name);
         let applied: PolicyChangeResponse =
-            apply_edited_policy(client, command, active.revision, text, yes).await?;
+            apply_edited_policy(client, command, active.revision, text, PeerMode::Revoke, yes).await?;
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
         (peer.revision, peer.unanswered_nodes) = (Some(applied.revision), applied.unanswered_nodes);
     }

@@ -63,6 +63,8 @@ Examples:
     ///
     /// With `--apply`, the peer's tunnel closes immediately. Otherwise the command prints the TOML table that
     /// you must delete from the policy. Rules that name the peer's address are not changed.
+    ///
+    /// `--apply` also revokes the peer's key, so that no file, rollback or backup brings the peer back.
     #[command(after_help = "Example:\n  tidegate gateway remove-peer ann-phone --apply")]
     RemovePeer(RemovePeerArgs),
     /// Import the peers of an existing WireGuard server.
@@ -95,7 +97,8 @@ pub struct AddPeerArgs {
     pub apply: bool,
     /// Public key of a peer that has its own key pair.
     ///
-    /// The command then generates no keys, and prints a configuration file without `PrivateKey`.
+    /// The command then generates no keys, and prints a configuration file without `PrivateKey`. With
+    /// `--apply`, it admits a revoked key again.
     #[arg(long, value_name = "KEY", conflicts_with = "qr")]
     pub public_key: Option<PublicKey>,
     /// Network behind the peer, for a site-to-site tunnel (repeatable).

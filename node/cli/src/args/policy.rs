@@ -94,12 +94,19 @@ Examples:
         /// active, nothing changes and the exit code is 1.
         #[arg(long, value_name = "REV")]
         base: Option<u32>,
-        /// Keep the WireGuard peers that the file omits.
+        /// Keep the WireGuard peers that commands have added.
         ///
-        /// Appends each active peer whose name and public key are both absent from the file, with its
-        /// preshared key. If the policy changes meanwhile, nothing is applied and the exit code is 1.
+        /// Appends each active peer that no applied file has contained, with its preshared key. A peer that
+        /// you delete from the file is still removed. If the policy changes meanwhile, nothing is applied and
+        /// the exit code is 1.
         #[arg(long)]
         keep_peers: bool,
+        /// Remove the WireGuard peers that commands have added and the file omits.
+        ///
+        /// Without this flag or --keep-peers, such a file needs confirmation on a terminal, and otherwise
+        /// gives exit code 4, even with --yes.
+        #[arg(long, conflicts_with = "keep_peers")]
+        remove_peers: bool,
         /// One line of up to 200 characters for `policy history`.
         #[arg(long, short = 'm', value_name = "TEXT")]
         comment: Option<String>,
@@ -179,6 +186,7 @@ Examples:
     /// Roll back by applying an earlier revision as a new revision.
     ///
     /// Works like `policy apply` with the text of that revision, and has the same checks and exit codes.
+    /// It omits the WireGuard peers that `gateway remove-peer` has revoked since, and names them.
     #[command(
         after_help = "Examples:\n  tidegate policy diff 41\n  tidegate policy rollback 41 --confirm-within 5m"
     )]

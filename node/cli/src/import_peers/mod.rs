@@ -18,6 +18,7 @@ use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{PolicyChangeResponse, PolicyText, UnansweredNode};
 use tidegate_policy::FILE_BYTES_MAX;
+use tidegate_policy::peer_records::PeerMode;
 use tidegate_policy::text::{TextError, decode_detecting_encoding, read_with_size_limit};
 use tidegate_rules::PolicyFile;
 
@@ -65,7 +66,8 @@ pub(super) async fn run(
     if args.apply && has_changes {
         let command: String = format!("gateway import {}", args.file.display());
         let applied: PolicyChangeResponse =
-            apply_edited_policy(client, command, active.revision, conversion.policy, yes).await?;
+            apply_edited_policy(client, command, active.revision, conversion.policy, PeerMode::Edit, yes)
+                .await?;
         exit = super::apply::warn_nodes_not_enforcing_revision(&applied);
         (imported.revision, imported.unanswered_nodes) = (Some(applied.revision), applied.unanswered_nodes);
     }

@@ -100,7 +100,7 @@ async fn list_shows_cluster_events_and_unresponsive_nodes() {
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: false,
-        allow_missing_services: false,
+        ..ApplyRequest::default()
     };
     let applied: PolicyChangeResponse = fixture.client.query(request::ApplyPolicy, &apply).await.unwrap();
     let deadline = Instant::now() + TEST_WAIT_TIMEOUT;

@@ -1,6 +1,7 @@
 //! Collects the contents of a backup, for `policy backup`.
 
 use super::NO_POLICY_MESSAGE;
+use super::peers::records_of;
 use crate::cluster::secrets::decrypt_policy_secrets;
 use crate::control::http::error::{ApiError, ApiResult};
 use crate::node::Node;
@@ -8,7 +9,7 @@ use crate::policy::ActivePolicy;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tidegate_api::{PolicyBackup, SavedBlock};
-use tidegate_policy::origin::without_origin_headers;
+use tidegate_policy::origin::without_reserved_comments;
 use tidegate_policy::secrets::unseal;
 use tidegate_sync::cluster::lists::AddressLists;
 use tidegate_sync_net::blocking::run_blocking;
@@ -42,10 +43,16 @@ pub(in crate::control) async fn create_backup(node: Arc<Node>) -> ApiResult<Poli
             list.prefixes.iter().map(ToString::to_string).chain(list.hosts.keys().cloned()).collect()
         })
     };
+    let state = node.core.membership.cluster().map(|cluster| cluster.subscribe_state().borrow().clone());
+    let policy: String = run_blocking(|| {
+        let text: Cow<'_, str> = without_reserved_comments(&text);
+        let records = state.and_then(|state| records_of(&state.policy, revision));
+        records.map_or_else(|| text.to_string(), |records| records.append_to(&text))
+    });
     Ok(PolicyBackup {
         version: PolicyBackup::VERSION,
         revision,
-        policy: without_origin_headers(&text).into_owned(),
+        policy,
         lists: run_blocking(|| {
             active
                 .policy_file

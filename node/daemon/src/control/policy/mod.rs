@@ -7,12 +7,14 @@
 //! | `backup` | The policy with its secrets, the list entries and the blocks, for a backup |
 //! | `dry_run` | The effect of a candidate policy on the existing sessions |
 //! | `candidate` | Streaming the new flows that a candidate policy would deny |
+//! | `peers` | The records of added and revoked WireGuard peers |
 //! | `rule_usage` | Cluster-wide hit and session counts for each rule |
 
 pub(super) mod apply;
 pub(super) mod backup;
 pub(super) mod candidate;
 pub(super) mod dry_run;
+mod peers;
 pub(super) mod rule_usage;
 
 use super::cluster::{read_state_with_freshness_flag, require_cluster};
@@ -33,7 +35,7 @@ use tidegate_api::{
 };
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::check_committed_policy;
-use tidegate_policy::origin::{ExportOrigin, without_origin_headers};
+use tidegate_policy::origin::{ExportOrigin, without_reserved_comments};
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{Action, KeepSessions, PolicyFile, Rule, RuleLimit, RuleTiming, ScheduleTime};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
@@ -207,12 +209,23 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
 }
 
 pub(super) async fn export_policy_text(node: Arc<Node>, query: PolicyTextQuery) -> ApiResult<PolicyText> {
-    let stored_revision = match query.revision {
-        None if node.is_witness() => Some(committed_revision_number(&node).await?),
+    let mut export: PolicyText = export_revision(&node, query.revision).await?;
+    if let Some(cluster) = node.core.membership.cluster().filter(|_| query.revision.is_none()) {
+        let state: Arc<ClusterState> = cluster.subscribe_state().borrow().clone();
+        export.added_peers = Some(run_blocking(|| {
+            peers::records_of(&state.policy, export.revision).unwrap_or_default().added_keys(&export.text)
+        }));
+    }
+    Ok(export)
+}
+
+async fn export_revision(node: &Node, revision: Option<u32>) -> ApiResult<PolicyText> {
+    let stored_revision = match revision {
+        None if node.is_witness() => Some(committed_revision_number(node).await?),
         stored_revision => stored_revision,
     };
     if let Some(number) = stored_revision {
-        let (state, text) = load_revision(&node, number).await?;
+        let (state, text) = load_revision(node, number).await?;
         return Ok(build_export(number, format!("cluster {}", state.name), &text, Some(&state.name)));
     }
     let Some(active_policy) = node.core.policy.active_policy() else {
@@ -232,8 +245,9 @@ fn build_export(revision: u32, source: String, text: &str, cluster: Option<&str>
     PolicyText {
         revision,
         loaded_from: source,
-        text: run_blocking(|| redact(&without_origin_headers(text)).into_owned()),
+        text: run_blocking(|| redact(&without_reserved_comments(text)).into_owned()),
         export_header: origin,
+        added_peers: None,
     }
 }
 

@@ -34,7 +34,7 @@ fn apply_request(text: &str) -> ApplyRequest {
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: false,
-        allow_missing_services: false,
+        ..ApplyRequest::default()
     }
 }
 

@@ -429,7 +429,7 @@ async fn standalone_dry_run_validates_base_and_timeout() {
         dry_run: true,
         confirm_within_ms,
         allow_lockout: false,
-        allow_missing_services: false,
+        ..ApplyRequest::default()
     };
     let same: PolicyChangeResponse = fixture
         .client

@@ -39,6 +39,7 @@ async fn form_cluster(a: &ControlFixture, b: &ControlFixture) -> JoinResponse {
         node: Some("fw-2".into()),
         addresses: loopback_addresses(),
         if_needed: false,
+        discard_lists: false,
     };
     b.client.query(request::JoinCluster, &join).await.unwrap()
 }
@@ -86,7 +87,7 @@ async fn policy_applied_on_one_node_reaches_both() {
         dry_run: false,
         confirm_within_ms: None,
         allow_lockout: false,
-        allow_missing_services: false,
+        ..ApplyRequest::default()
     };
     let applied: PolicyChangeResponse = b.client.query(request::ApplyPolicy, &apply).await.unwrap();
     assert_eq!((applied.revision, applied.unchanged), (2, false));

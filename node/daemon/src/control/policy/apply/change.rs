@@ -2,6 +2,7 @@
 
 use crate::cluster::secrets::encrypt_policy_secrets_if_supported;
 use crate::control::http::error::ApiError;
+use crate::control::policy::peers::{active_records, refusal};
 use crate::core::display::member_name;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -9,9 +10,13 @@ use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_config::policy::{diff, fill_in_secret_placeholders};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::lost_update::{LaterRevision, reverts_later_change};
-use tidegate_policy::origin::{ExportOrigin, origin_headers, without_origin_headers};
+use tidegate_policy::origin::{ExportOrigin, origin_headers, without_reserved_comments};
+use tidegate_policy::peer_records::{PeerChange, PeerMode, PeerRecords, PeerRefusal};
 use tidegate_policy::secrets::redact;
-use tidegate_sync::cluster::{ClusterState, ConfirmTimeout, Revision, RevisionSource, RevisionState};
+use tidegate_rules::PublicKey;
+use tidegate_sync::cluster::{
+    ClusterState, ConfirmTimeout, PolicyLog, ProposalRefusal, Revision, RevisionSource, RevisionState,
+};
 use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 
@@ -44,12 +49,12 @@ fn fill_in_secrets_from_active(
 /// Returns the text to propose to the cluster. Secrets are restored from their `hidden:` placeholders, and
 /// encrypted if the cluster supports that. The origin line, in which `policy export` names the source
 /// revision, is removed because the text will get a new revision number. If the policy is unchanged, returns
-/// the active text.
+/// the active text. The peer records are always the cluster's own, whatever the text claims.
 ///
 /// # Errors
 /// Fails if a placeholder's secret is not in the active policy. Also fails if the file was exported from an
 /// older revision and does not contain the changes made since, unless `has_explicit_base` is true (the operator named
-/// the active revision with `--base`).
+/// the active revision with `--base`), or if it would revive a revoked WireGuard peer or remove an added one.
 pub(super) fn prepare_policy_for_proposal(
     cluster: &LocalClusterMember,
     state: &ClusterState,
@@ -57,20 +62,35 @@ pub(super) fn prepare_policy_for_proposal(
     text: Arc<str>,
     has_explicit_base: bool,
     user: &str,
+    (mode, kept): (PeerMode, &[PublicKey]),
 ) -> Result<Arc<str>, ApiError> {
     let active = state.policy.active_revision();
     let active_text = active.and_then(|revision| revision.text.as_ref());
+    let exported: Option<&str> = origin_headers(&text).find(|it| it.cluster == state.name).map(|origin| {
+        state.policy.get(origin.revision).and_then(|it| it.text.as_deref()).unwrap_or_default()
+    });
+    let stored_records: Option<PeerRecords> = run_blocking(|| active_records(&state.policy));
+    let old_records: PeerRecords = stored_records.clone().unwrap_or_default();
+    let change = PeerChange { text: &text, mode, kept, exported };
+    let records = run_blocking(|| old_records.after(active_text.map_or("", |text| &**text), change));
+    // The preshared key of a revoked peer is missing too, but that error would mislead.
+    if let Err(reason @ PeerRefusal::Revoked(_)) = &records {
+        return Err(refusal(file, reason));
+    }
     let full_text = encrypt_policy_secrets_if_supported(
         cluster,
         fill_in_secrets_from_active(active_text.map(|text| &**text), file, text)?,
     );
-    let without_origin = without_origin_headers(&full_text);
+    let without_origin = without_reserved_comments(&full_text);
     // Members that run earlier releases keep the origin line in the policy.
-    if let Some(same) = active_text.filter(|text| without_origin_headers(text) == without_origin) {
+    if let Some(same) = active_text.filter(|text| without_reserved_comments(text) == without_origin)
+        && records.as_ref() == Ok(&old_records)
+    {
         return Ok(same.clone());
     }
     if !has_explicit_base
         && let Some(active) = active
+        && active_text.is_none_or(|text| without_reserved_comments(text) != without_origin)
         && let Some(origin) = origin_headers(&full_text).find(|origin| origin.cluster == state.name)
         && run_blocking(|| {
             is_missing_changes_since_export(state, origin.revision, active, &without_origin, user)
@@ -78,7 +98,18 @@ pub(super) fn prepare_policy_for_proposal(
     {
         return Err(ApiError::refused(describe_outdated_policy_export(state, file, &origin, active)));
     }
-    Ok(without_origin.into())
+    let records: PeerRecords = records.map_err(|reason| refusal(file, &reason))?;
+    if stored_records.is_none() && records == old_records {
+        return Ok(without_origin.into());
+    }
+    let text: String = records.append_to(&without_origin);
+    check_policy_size(&text)?;
+    Ok(text.into())
+}
+
+pub(super) fn check_policy_size(text: &str) -> Result<(), ApiError> {
+    let (bytes, limit) = (text.len(), PolicyLog::POLICY_BYTES_MAX);
+    if bytes > limit { Err(ProposalRefusal::PolicyTooLarge { bytes, limit }.into()) } else { Ok(()) }
 }
 
 /// Returns a warning if `text` replaces a revision that awaits confirmation. A file that was exported in the
@@ -124,7 +155,7 @@ fn is_missing_changes_since_export(
     let texts: Vec<(&Revision, Cow<'_, str>)> = (exported.number + 1..=active.number)
         .filter_map(|number| state.policy.get(number))
         .filter(|revision| revision.state != RevisionState::Expired)
-        .filter_map(|revision| Some((revision, without_origin_headers(revision.text.as_ref()?))))
+        .filter_map(|revision| Some((revision, without_reserved_comments(revision.text.as_ref()?))))
         .collect();
     let later: Vec<LaterRevision<'_>> = texts
         .iter()
@@ -134,7 +165,7 @@ fn is_missing_changes_since_export(
             is_rollback: matches!(revision.source, RevisionSource::Rollback(_)),
         })
         .collect();
-    reverts_later_change(&without_origin_headers(exported_text), &later, text)
+    reverts_later_change(&without_reserved_comments(exported_text), &later, text)
 }
 
 fn describe_outdated_policy_export(
@@ -169,7 +200,7 @@ pub(super) fn diff_if_small(
     after_name: &str,
     after: &str,
 ) -> Option<String> {
-    let texts = [before, after].map(|text| redact(&without_origin_headers(text)).into_owned());
+    let texts = [before, after].map(|text| redact(&without_reserved_comments(text)).into_owned());
     let pairs = || texts[0].bytes().zip(texts[1].bytes());
     let common_prefix_len = pairs().take_while(|(a, b)| a == b).count();
     let reversed_pairs = texts[0].bytes().rev().zip(texts[1].bytes().rev());

@@ -8,6 +8,7 @@ mod lockout_check;
 mod virtual_mac_check;
 
 use super::dry_run::compute_policy_effect;
+use super::peers::{active_records, omit_revoked, records_of};
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
 use crate::cluster::confirmation::members_behind;
 use crate::cluster::report::confirm_time_left_s;
@@ -20,7 +21,7 @@ use crate::core::display::to_hex;
 use crate::node::Node;
 use crate::policy::{PolicyOrigin, sha256};
 use crate::services::connections;
-use change::{diff_if_small, prepare_policy_for_proposal, unconfirmed_revision_warning};
+use change::{check_policy_size, diff_if_small, prepare_policy_for_proposal, unconfirmed_revision_warning};
 use interface_check::check_node_interfaces;
 use key_check::check_wireguard_key;
 use lockout_check::check_management_lockout;
@@ -33,7 +34,8 @@ use tidegate_api::{
 };
 use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_stored_policy, diff};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
-use tidegate_policy::origin::without_origin_headers;
+use tidegate_policy::origin::without_reserved_comments;
+use tidegate_policy::peer_records::{PeerMode, PeerRecords};
 use tidegate_policy::restore::INTERIM_POLICY_HEADER;
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{KeyRequiringClusterFormat, LocalConnection, PolicyFile};
@@ -64,8 +66,8 @@ pub(in crate::control) fn validate_confirm_timeout(
     }
 }
 
-fn check_policy(name: &str, text: &str, allow_missing_services: bool) -> CheckedPolicy {
-    let check = if allow_missing_services { check_stored_policy } else { check_at_current_time };
+fn check_policy(name: &str, text: &str, is_stored_policy: bool) -> CheckedPolicy {
+    let check = if is_stored_policy { check_stored_policy } else { check_at_current_time };
     run_blocking(|| check(name, text))
 }
 
@@ -74,13 +76,10 @@ fn check_policy(name: &str, text: &str, allow_missing_services: bool) -> Checked
 fn validate_policy(
     name: &str,
     text: &str,
-    allow_missing_services: bool,
+    is_stored_policy: bool,
 ) -> Result<(Vec<Diagnostic>, PolicyFile), ApiError> {
-    let bytes = text.len();
-    if bytes > PolicyLog::POLICY_BYTES_MAX {
-        return Err(ProposalRefusal::PolicyTooLarge { bytes, limit: PolicyLog::POLICY_BYTES_MAX }.into());
-    }
-    let (diagnostics, file) = check_policy(name, text, allow_missing_services);
+    check_policy_size(text)?;
+    let (diagnostics, file) = check_policy(name, text, is_stored_policy);
     let Some(file) = file else {
         let errors = diagnostics.iter().filter(|d| d.severity == Severity::Error).count();
         let message =
@@ -216,25 +215,38 @@ pub(in crate::control) async fn apply(
         confirm_within_ms,
         allow_lockout: yes,
         comment,
-        allow_missing_services,
+        is_stored_policy,
+        peer_mode,
+        kept_peers,
     } = request;
     let cluster = require_cluster(&node)?;
     comment.iter().try_for_each(|comment| validate_comment(&cluster, comment))?;
     if !dry_run {
         cluster.check_may_propose()?;
     }
+    let (text, omission): (String, Option<Diagnostic>) = if peer_mode == PeerMode::Restore {
+        let (state, _) = read_state_with_freshness_flag(&cluster).await;
+        run_blocking(|| omit_revoked(&active_records(&state.policy).unwrap_or_default(), &file, &text))
+    } else {
+        (text, None)
+    };
     let text: Arc<str> = text.into();
-    let (mut warnings, mut new_policy) = validate_policy(&file, &text, allow_missing_services)?;
+    let (mut warnings, mut new_policy) = validate_policy(&file, &text, is_stored_policy)?;
+    warnings.extend(omission);
     run_blocking(|| {
         node.core.policy.resolve_omitted_services(&mut new_policy, &sha256(&text), PolicyOrigin::Cluster)
     });
     let confirm_timeout = validate_confirm_timeout(confirm_within_ms)?;
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_against_nodes(&node, &file, &text, &new_policy, yes).await?);
+    let prepare = |state: &ClusterState| {
+        let (has_base, peers) = (expected_base.is_some(), (peer_mode, &kept_peers[..]));
+        prepare_policy_for_proposal(&cluster, state, &file, text.clone(), has_base, &by, peers)
+    };
     if dry_run {
         let (state, _) = read_state_with_freshness_flag(&cluster).await;
         resolve_base_revision(&state, expected_base)?;
-        let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some(), &by)?;
+        let text = prepare(&state)?;
         warnings
             .extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
         let active =
@@ -242,12 +254,14 @@ pub(in crate::control) async fn apply(
         let preview = build_dry_run_response(active, &file, &text, warnings);
         return Ok(PolicyChangeResponse {
             effect_on_sessions: compute_policy_effect(&node, new_policy).await?,
+            // A change of only the peer records has no diff, but creates a revision.
+            unchanged: active.is_some_and(|(_, active)| *active == *text),
             ..preview
         });
     }
     let state = cluster.linearizable_read(PROPOSAL_TIMEOUT).await?;
     let base = resolve_base_revision(&state, expected_base)?;
-    let text = prepare_policy_for_proposal(&cluster, &state, &file, text, expected_base.is_some(), &by)?;
+    let text = prepare(&state)?;
     warnings.extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
     let command = match comment {
         None => Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout },
@@ -287,10 +301,12 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
         comment: _,
         confirm_within_ms,
         allow_lockout: yes,
-        allow_missing_services,
+        is_stored_policy,
+        peer_mode: _,
+        kept_peers: _,
     } = request;
     validate_confirm_timeout(confirm_within_ms)?;
-    let (mut diagnostics, new_policy) = check_policy(&file, &text, allow_missing_services);
+    let (mut diagnostics, new_policy) = check_policy(&file, &text, is_stored_policy);
     let Some(mut new_policy) = new_policy else {
         return Err(ApiError::usage(format!("{file}: the policy has errors; nothing was changed"))
             .with_diagnostics(diagnostics));
@@ -315,7 +331,7 @@ fn build_dry_run_response(
     warnings: Vec<Diagnostic>,
 ) -> PolicyChangeResponse {
     let (number, before) = active.unwrap_or_default();
-    let (before, after) = (&*without_origin_headers(before), &*without_origin_headers(text));
+    let (before, after) = (&*without_reserved_comments(before), &*without_reserved_comments(text));
     let diff =
         run_blocking(|| diff(&format!("revision {number} (active)"), &redact(before), file, &redact(after)));
     PolicyChangeResponse {
@@ -354,17 +370,49 @@ pub(in crate::control) async fn rollback(
              lists that are empty now; nothing was changed\n  help: roll back to an earlier revision"
         )));
     }
+    let name: String = format!("revision {revision}");
+    let (amended, omission) = run_blocking(|| keep_revocations(&state.policy, revision, &name, &text));
+    let text: Arc<str> = amended.clone().unwrap_or(text);
     // An old revision may be invalid in this release, so validate it again.
-    let (name, decrypted) = (format!("revision {revision}"), decrypt_policy_secrets(&cluster, &text));
+    let decrypted = decrypt_policy_secrets(&cluster, &text);
     let (mut warnings, mut new_policy) = validate_policy(&name, &decrypted, true)?;
+    warnings.extend(omission);
     run_blocking(|| {
         node.core.policy.resolve_omitted_services(&mut new_policy, &sha256(&text), PolicyOrigin::Cluster)
     });
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_against_nodes(&node, &name, &decrypted, &new_policy, yes).await?);
-    let command = Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout };
+    let command = match amended {
+        None => Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout },
+        Some(text) if state.format < Format::FIRST_WITH_REVISION_COMMENTS => {
+            Command::ApplyPolicy { base_revision: base, text, confirm_timeout }
+        }
+        Some(text) => Command::ApplyCommentedPolicy {
+            base_revision: base,
+            text,
+            confirm_timeout,
+            comment: format!("rollback to {revision}, with the current WireGuard revocations"),
+        },
+    };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
+}
+
+/// Returns the text that a rollback to `revision` must commit in place of its `text`, if keys have been revoked
+/// or admitted since. Also returns a warning that names the omitted peers.
+fn keep_revocations(
+    log: &PolicyLog,
+    revision: u32,
+    name: &str,
+    text: &str,
+) -> (Option<Arc<str>>, Option<Diagnostic>) {
+    let active: PeerRecords = active_records(log).unwrap_or_default();
+    let (rest, omission) = omit_revoked(&active, name, &without_reserved_comments(text));
+    if omission.is_none() && active.has_same_revocations(&PeerRecords::read(text).unwrap_or_default()) {
+        return (None, None);
+    }
+    let records: PeerRecords = records_of(log, revision).unwrap_or_default().with_revocations_of(&active);
+    (Some(records.matched_to(&rest).append_to(&rest).into()), omission)
 }
 
 pub(in crate::control) async fn confirm(
@@ -373,7 +421,7 @@ pub(in crate::control) async fn confirm(
     ConfirmRequest { revision }: ConfirmRequest,
 ) -> ApiResult<PolicyChangeResponse> {
     if node.core.membership.cluster().is_none() && !node.is_witness() {
-        return confirm_standalone(&node, revision);
+        return confirm_standalone(&node, revision).await;
     }
     let cluster = require_cluster(&node)?;
     let revision = match revision {
@@ -397,10 +445,8 @@ pub(in crate::control) async fn confirm(
 }
 
 /// Confirms the pending revision on a standalone node.
-fn confirm_standalone(node: &Node, revision: Option<u32>) -> ApiResult<PolicyChangeResponse> {
-    let confirmed =
-        node.commit_confirm.take_rollback_target(revision).and_then(|_| node.core.policy.active_policy());
-    let confirmed = confirmed.ok_or_else(|| {
+async fn confirm_standalone(node: &Node, revision: Option<u32>) -> ApiResult<PolicyChangeResponse> {
+    let confirmed = node.confirm_policy(revision).await?.ok_or_else(|| {
         ApiError::conflict(match revision.zip(node.commit_confirm.awaiting_confirmation_notice()) {
             Some((requested, pending)) => {
                 format!("cannot confirm revision {requested}: a different revision is pending\n  {pending}")
@@ -411,7 +457,6 @@ fn confirm_standalone(node: &Node, revision: Option<u32>) -> ApiResult<PolicyCha
                 .to_owned(),
         })
     })?;
-    node.core.update_delivery.confirm_policy();
     Ok(PolicyChangeResponse {
         revision: confirmed.policy.revision(),
         sha256: to_hex(&confirmed.sha256),
