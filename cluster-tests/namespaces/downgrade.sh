@@ -57,7 +57,7 @@ check_connections "the downgrade"
 
 stop_daemon fw2
 stop_daemon fw1
-rm -r "$dir/fw1/state"
+rm -rf "$dir/fw1/state" "$dir/fw1/node.toml.member"
 start_daemon fw1
 await "the older release has a block" tg fw1 block 192.0.2.1
 printf '%s\n' 198.18.{0..19}.{1..250} | tg fw1 list replace large --undeclared --file - >/dev/null

@@ -134,6 +134,18 @@ mv /etc/tidegate/firewall.toml /etc/tidegate/node.toml
 systemctl start "$unit" || fail "the firewall does not start after the witness"
 
 await "the services rules are not saved" test -e /var/lib/tidegate/services.nft
+marker=/etc/tidegate/node.toml.member
+dpkg --install "$package" >/dev/null
+[ ! -e $marker ] || fail "the package marked a standalone node as a member"
+tidegate cluster init --name edge --address 127.0.0.1 >/tmp/said 2>&1 || fail "$(cat /tmp/said)"
+[ -e $marker ] || fail "cluster init wrote no marker"
+rm $marker
+has_marker_note() { [[ $(tidegate status) = *"$marker"* ]]; }
+await "status does not mention the missing marker" has_marker_note
+dpkg --install "$package" >/dev/null
+[ -e $marker ] || fail "an upgrade wrote no marker for a member"
+ok "cluster init and the package mark a member, although the daemon cannot write to /etc"
+
 dpkg --remove tidegate >/dev/null || fail "removing failed"
 [ ! -e /var/lib/tidegate/services.nft ] || fail "removing left the saved services rules"
 if has_program inside0 || has_program outside0; then fail "removing left the XDP program"; fi

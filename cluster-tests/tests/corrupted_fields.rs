@@ -15,7 +15,7 @@ use std::time::Duration;
 use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
 use tidegate_cli::DaemonEntryPoints;
-use tidegate_daemon::{find_startup_errors, pause_parent, run_with_test_routes};
+use tidegate_daemon::{pause_parent, predict_startup, run_with_test_routes};
 use tidegate_dataplane::injected_bug::CAN_INJECT;
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember};
 use tidegate_lab::sys::StopFlag;
@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     if std::env::args().nth(1).is_some_and(|first| first == "run") && std::env::args().len() > 2 {
         return tidegate_cli::main(&DaemonEntryPoints {
             run_daemon: run_with_test_routes,
-            find_startup_errors,
+            predict_startup,
             pause_parent,
         });
     }

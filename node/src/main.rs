@@ -2,8 +2,8 @@
 #![forbid(unsafe_code)]
 
 use tidegate_cli::DaemonEntryPoints;
-use tidegate_daemon::{find_startup_errors, pause_parent, run};
+use tidegate_daemon::{pause_parent, predict_startup, run};
 
 fn main() -> std::process::ExitCode {
-    tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, find_startup_errors, pause_parent })
+    tidegate_cli::main(&DaemonEntryPoints { run_daemon: run, predict_startup, pause_parent })
 }

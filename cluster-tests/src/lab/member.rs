@@ -116,6 +116,12 @@ impl<'a> LabMember<'a> {
         self.wait_ready(stop)
     }
 
+    /// Starts a daemon that has no policy until it joins a cluster, and waits until it is alive.
+    pub fn start_without_policy(&self, stop: &StopFlag) -> Result<(), LabError> {
+        self.spawn()?;
+        self.wait_alive(stop)
+    }
+
     /// Kills the daemon with SIGKILL and reaps it. Also succeeds if the daemon has exited on its own.
     pub fn kill(&self) -> Result<(), LabError> {
         self.with_daemon(Daemon::kill)?;

@@ -139,7 +139,7 @@ pub fn wait_enforced(member: LabMember<'_>, text: &str) {
 pub fn rejoin_as_new_member(lab: &TestLab, member: LabMember<'_>, expected_id: u64) {
     let dir = &member.plan().cluster_dir;
     std::fs::rename(dir, dir.with_extension(format!("before-{expected_id}"))).unwrap();
-    member.start(&StopFlag::default()).unwrap();
+    member.start_without_policy(&StopFlag::default()).unwrap();
     member
         .join_cluster(&lab.member(if member.number() == 1 { 2 } else { 1 }).create_token(member).unwrap())
         .unwrap();

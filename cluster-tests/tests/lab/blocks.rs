@@ -217,7 +217,10 @@ fn joining_node_drops_its_own_block() {
     assert!(!probe_forwarding(&lab, 2));
     let log_bytes_before_join = joiner.log().unwrap().len();
 
-    lab.form_cluster(&StopFlag::default(), |_| ()).unwrap();
+    founder.init_cluster("blkjoin").unwrap();
+    let (token, address) = (founder.create_token(joiner).unwrap(), joiner.plan().cluster_address().unwrap());
+    assert!(joiner.join_cluster(&token).is_err(), "the block was discarded unasked");
+    joiner.run_checked(&["--yes", "cluster", "join", &token, "--address", &address]).unwrap();
     wait_converged(&lab);
     wait_until("both nodes have only the founder's block", || {
         [founder, joiner].iter().all(|node| blocked_prefixes(*node) == ["192.0.2.1/32"])

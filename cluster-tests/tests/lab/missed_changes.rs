@@ -74,7 +74,7 @@ fn node_with_full_disk_is_named() {
     third.terminate().unwrap();
     let directory = &third.plan().cluster_dir;
     std::fs::rename(directory, directory.with_extension("removed")).unwrap();
-    third.start(&StopFlag::default()).unwrap();
+    third.start_without_policy(&StopFlag::default()).unwrap();
     let (token, address) = (first.create_token(third).unwrap(), third.plan().cluster_address().unwrap());
     let join: [&str; 6] = ["cluster", "join", &token, "--if-needed", "--address", &address];
     assert_eq!(assert_json_names(third, &join, 0, &["node2"])["changed"], true);

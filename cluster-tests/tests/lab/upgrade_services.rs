@@ -71,6 +71,7 @@ fn install_release(lab: &TestLab, binary: &Path, policy: &str) {
         if plan.cluster_dir.exists() {
             fs::remove_dir_all(&plan.cluster_dir).unwrap();
         }
+        let _ = fs::remove_file(plan.config_path.with_added_extension("member"));
         if plan.ports.is_some() {
             member.run_checked(&["port", "release", "--keep-rules"]).unwrap();
             flush_ruleset(member);

@@ -35,6 +35,10 @@ impl ControlClient {
         ControlClient { socket: socket.into() }
     }
 
+    pub fn socket(&self) -> &std::path::Path {
+        &self.socket
+    }
+
     /// Calls an API endpoint that takes no parameters, and returns the parsed response.
     pub async fn get<Q>(&self, endpoint: Q) -> Result<Q::Response, CommandFailure>
     where

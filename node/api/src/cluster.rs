@@ -203,6 +203,10 @@ pub struct JoinRequest {
     /// Omitted when false, because older daemons do not know the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_needed: bool,
+    /// Join even if this node has list entries or permanent blocks, which it then discards (`--yes`).
+    /// Omitted when false, because older daemons do not know the field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub discard_lists: bool,
 }
 
 /// The response of `cluster init` and `cluster join`, which describes this node's new membership.
@@ -225,6 +229,9 @@ pub struct JoinResponse {
     /// Members that have not confirmed the new membership.
     #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
+    /// The file that holds the lists and blocks that this node discarded when it joined. Null if it had none.
+    #[serde(default)]
+    pub discarded_lists_file: Option<String>,
 }
 
 /// Returns the value of `changed` for a daemon that does not send the field. Such a daemon fails a request that

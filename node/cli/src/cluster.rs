@@ -3,10 +3,11 @@
 use super::cluster_status::{run_members, run_status, warn_if_output_stale};
 use super::missed_change::{UNTIL_CAUGHT_UP, warn_missed_change};
 use super::output::{format_table, or_dash, print, print_as_json_or_text, print_json, print_table};
-use super::prompt::{confirm, require_yes_or_terminal};
+use super::prompt::{can_prompt, confirm, require_yes_or_terminal};
 use super::{ClusterCommand, OutputFormat, TokenCommand};
 use crate::args::policy::saturating_millis;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 use tidegate_api::client::ControlClient;
@@ -17,6 +18,7 @@ use tidegate_api::{
     RecoverResponse, RemoveRequest, RemoveResponse, RemoveStolenRequest, RemoveStolenResponse, RevokeRequest,
     RevokeResponse, RotateResponse, TokenList, TokenRequest,
 };
+use tidegate_config::Config;
 
 /// Maximum number of bytes read from a token file or stdin.
 const TOKEN_BYTES_MAX: u64 = 64 * 1024;
@@ -33,11 +35,23 @@ pub(super) async fn run(
         ClusterCommand::Init { name, node, addresses, if_needed } => {
             let request = InitRequest { cluster_name: name, node, addresses, if_needed };
             let joined: JoinResponse = client.query(request::InitCluster, &request).await?;
+            let has_policy_file: bool = mark_as_member(client).await.is_some_and(|it| it.policy.is_some());
+            if has_policy_file && joined.changed && joined.policy_revision.is_none() {
+                eprintln!(
+                    "warning: the cluster has no policy, because a former member ignores its policy file; run \
+                     `tidegate policy restore BACKUP` or `tidegate policy apply FILE`"
+                );
+            }
             print_join_response(output, &joined, "created")
         }
         ClusterCommand::Join { token, node, addresses, if_needed } => {
-            let request = JoinRequest { token: read_token(&token)?, node, addresses, if_needed };
-            let joined: JoinResponse = client.query(request::JoinCluster, &request).await?;
+            let request =
+                JoinRequest { token: read_token(&token)?, node, addresses, if_needed, discard_lists: false };
+            let joined: JoinResponse = join(client, yes, request).await?;
+            mark_as_member(client).await;
+            if let Some(file) = &joined.discarded_lists_file {
+                eprintln!("warning: this node has discarded its own lists and blocks; a copy is in {file}");
+            }
             print_join_response(output, &joined, "joined")
         }
         ClusterCommand::Token(TokenCommand::Create { ttl, role }) => {
@@ -68,6 +82,45 @@ pub(super) async fn run(
         ClusterCommand::Recover { force: _ } => run_recover(client, output, yes).await,
         ClusterCommand::Reissue { .. } => unreachable!("handled without a daemon"),
     }
+}
+
+/// Joins the cluster, with the operator's consent if that discards lists or blocks. The first request never
+/// carries the consent, because an older daemon would reject the field.
+async fn join(
+    client: &ControlClient,
+    yes: bool,
+    request: JoinRequest,
+) -> Result<JoinResponse, CommandFailure> {
+    match client.query(request::JoinCluster, &request).await {
+        Err(refusal) if refusal.exit_code == Exit::Refused && (yes || can_prompt()) => {
+            confirm(yes, &format!("{}\nDiscard them and join?", refusal.message))?;
+            client.query(request::JoinCluster, &JoinRequest { discard_lists: true, ..request }).await
+        }
+        result => result,
+    }
+}
+
+/// Writes the member's marker, which a sandboxed daemon cannot do, and returns the daemon's configuration. A
+/// failure does not fail the command, because `status` reports a marker that is needed and missing.
+async fn mark_as_member(client: &ControlClient) -> Option<Config> {
+    let config_file: String = client.get(request::Status).await.ok()?.config_file?;
+    let config: Config = Some(Path::new(&config_file))
+        .filter(|file| file.is_file())
+        .and_then(|file| tidegate_config::load(file).ok())?;
+    // If the daemon runs in a container, the same path may be another node's configuration here.
+    let file_id = |path: &Path| path.metadata().ok().map(|it| (it.dev(), it.ino()));
+    if file_id(&config.control_socket)? != file_id(client.socket())? {
+        return None;
+    }
+    if let Err(error) = config.write_member_marker()
+        && let Some(advice) = config.describe_missing_member_marker()
+    {
+        eprintln!(
+            "warning: cannot write {}: {error}\n  help: {advice}",
+            config.member_marker_path().display()
+        );
+    }
+    Some(config)
 }
 
 /// Returns the join token from `argument`, which is the token itself, a file name, or `-` for stdin.

@@ -9,8 +9,9 @@ tidegate_policy::table_keys! {
     pub const CONFIG_KEYS {
         /// The policy file, relative to the directory of `node.toml`. This key must appear above the first
         /// section. The file is the active policy of a standalone node, and becomes revision 1 at `tidegate
-        /// cluster init`. A cluster member does not use it. A node without a policy file denies all traffic
-        /// until it receives a policy from a cluster.
+        /// cluster init`. A cluster member does not use it, and neither does a
+        /// [former member](../operating/cluster.md#former-members). A node without a policy file denies all
+        /// traffic until it receives a policy from a cluster.
         "policy": Text("path"), Implied("required without `[cluster]`");
         "node": Table(&NODE_KEYS), Optional;
         "cluster": Table(&CLUSTER_KEYS), Optional;
@@ -81,8 +82,9 @@ tidegate_policy::table_keys! {
     /// frames, restart the daemon after the fix.
     pub(crate) const FASTPATH_KEYS {
         /// `"auto"` uses the fast path between all interfaces that support it. Kernels before Linux 6.3
-        /// cannot report this support, so `"auto"` puts veth interfaces into TC mode there. `"on"` declares that
-        /// their peers have GRO, and keeps them on native XDP. `"off"` sends every packet through a worker.
+        /// cannot report this support, and veth interfaces use TC mode there by default. `"on"` declares that
+        /// their peers have GRO, which a veth with `hook = "xdp"` needs there for the fast path. `"off"` sends every
+        /// packet through a worker.
         "mode": Keywords(&["auto", "on", "off"]), Literal(r#""auto""#);
     }
 
@@ -279,7 +281,9 @@ tidegate_policy::table_keys! {
         "partial_checksums": AnyOf(&[Keywords(&["auto"]), Boolean]), Literal(r#""auto""#);
         /// Forces [native XDP or TC mode](../operating/interfaces.md#native-xdp-and-tc-mode). With `"xdp"`, the port
         /// stays closed while native XDP is refused or unsafe, except for a veth on a
-        /// [hardened kernel](../operating/interfaces.md#native-xdp-on-a-veth).
+        /// [hardened kernel](../operating/interfaces.md#native-xdp-on-a-veth). On an interface that
+        /// [hides VLAN tags](../operating/interfaces.md#interfaces-that-hide-vlan-tags), `"xdp"` puts the frames of
+        /// every VLAN into this port's zone.
         "hook": Keywords(&["auto", "xdp", "tc"]), Literal(r#""auto""#);
         /// If `true`, IPv6 [router advertisements](../operating/security.md#router-advertisements) reach the node, so
         /// any host on this network can change its routes.

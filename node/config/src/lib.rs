@@ -20,6 +20,7 @@ pub mod policy;
 mod schema_tests;
 #[cfg(test)]
 mod snapshots;
+pub mod startup;
 
 pub use check::auto_workers::usable_cpu_count;
 pub use check::host_name;

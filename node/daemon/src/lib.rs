@@ -69,4 +69,4 @@ mod telemetry;
 mod uplinks;
 
 pub use drills::faults::pause_parent;
-pub use process::start::{find_startup_errors, run, run_with_test_routes};
+pub use process::start::{predict_startup, run, run_with_test_routes};

@@ -13,7 +13,8 @@ use crate::lists::{HostNameHealth, ListEditor, ListFreshness};
 use crate::member_client;
 use crate::member_client::RemoteMember;
 use crate::policy::commit_confirm::CommitConfirm;
-use crate::policy::{ActivePolicy, PolicyLoadError};
+use crate::policy::trial_record::TrialRecord;
+use crate::policy::{ActivePolicy, PolicyLoadError, UNCONFIRMED_FILE_ADVICE};
 use crate::ports::PortRuntimeMap;
 use crate::redundancy::RedundancyState;
 use crate::redundancy::accepted_differences::AcceptedReadinessDifferences;
@@ -155,7 +156,21 @@ impl Node {
         };
         let previous = self.core.policy.active_policy();
         self.replication.reclaim_name_ids_if_needed(&self.core.update_delivery).await;
-        let active_policy = run_blocking(|| self.core.policy.load_and_activate(check_change))?;
+        let rollback_target: Option<Arc<ActivePolicy>> =
+            confirm_timeout.and(self.commit_confirm.rollback_target(None).or(previous.clone()));
+        let active_policy = run_blocking(|| {
+            let (text, record) = (self.core.policy.read_policy_file()?, self.trial_record());
+            let confirmed_text: Option<&str> =
+                rollback_target.as_ref().map(|it| it.policy.source_text().as_ref());
+            let activated = self.core.policy.activate_file(&text, |before, next| {
+                check_change(before, next)?;
+                record.prepare_reload(&text, confirmed_text)
+            });
+            if activated.is_ok() && confirmed_text.is_none() {
+                record.discard();
+            }
+            activated
+        })?;
         let is_unconfirmed = self.commit_confirm.record_activation_and_arm_rollback(
             active_policy.policy.revision(),
             previous,
@@ -164,6 +179,37 @@ impl Node {
         self.problems.mark_resolved(Condition::PolicyRolledBack);
         let unresponsive = self.distribute_policy(&active_policy, is_unconfirmed).await;
         Ok((active_policy, unresponsive))
+    }
+
+    pub(crate) fn trial_record(&self) -> TrialRecord {
+        TrialRecord::in_directory(&self.core.config.cluster.state_directory)
+    }
+
+    /// Makes `revision` final, or any revision if it is `None`. Returns `None` if it is not awaiting confirmation.
+    pub(crate) async fn confirm_policy(
+        &self,
+        revision: Option<u32>,
+    ) -> Result<Option<Arc<ActivePolicy>>, PolicyLoadError> {
+        let _reload_guard = self.core.policy_reload_lock.lock().await;
+        if self.commit_confirm.rollback_target(revision).is_none() {
+            return Ok(None);
+        }
+        run_blocking(|| self.trial_record().delete())?;
+        self.commit_confirm.take_rollback_target(revision);
+        self.core.update_delivery.confirm_policy();
+        Ok(self.core.policy.active_policy())
+    }
+
+    /// Ends the use of the policy file, now that this node is a member.
+    pub(crate) fn retire_policy_file(&self) {
+        self.problems.mark_resolved(Condition::PolicyRolledBack);
+        run_blocking(|| {
+            self.trial_record().discard();
+            // The packaged daemon may not write there, so the commands and the package write the marker too.
+            if let Err(error) = self.core.config.write_member_marker() {
+                tracing::debug!("cannot write {}: {error}", self.core.config.member_marker_path().display());
+            }
+        });
     }
 
     /// Rolls back to the previous policy if `revision` is still awaiting confirmation, unless the node has
@@ -179,8 +225,7 @@ impl Node {
                 self.distribute_policy(&active_policy, false).await;
                 let message = format!(
                     "policy revision {revision} was not confirmed in time and was rolled back, but the \
-                     policy file was not restored. Revert the file, or the next `tidegate policy reload` \
-                     or daemon restart may activate the unconfirmed policy again"
+                     policy file was not restored. {UNCONFIRMED_FILE_ADVICE}"
                 );
                 self.problems.report(Condition::PolicyRolledBack, message);
             }

@@ -87,7 +87,7 @@ pub enum Condition {
     PolicyNotEnforced(String),
     /// The nodes enforce different revisions.
     PolicyDiffers(String),
-    /// The policy file still contains a policy that was rolled back.
+    /// The policy file still contains a policy that was never confirmed, so the node enforces the last confirmed one.
     PolicyRolledBack(String),
     /// The policy has [scheduled rules](../operating/schedules.md#clocks), and the node does not know the time.
     TimeUnknown(String),
@@ -476,9 +476,13 @@ impl Condition {
             Self::PolicyDiffers(text) => {
                 reported("policy_differs", Warning, Nothing, text, "run `tidegate cluster members`")
             }
-            Self::PolicyRolledBack(text) => {
-                reported("policy_rolled_back", Warning, Nothing, text, "revert the policy file")
-            }
+            Self::PolicyRolledBack(text) => reported(
+                "policy_rolled_back",
+                Warning,
+                Nothing,
+                text,
+                "revert the policy file, and reload it",
+            ),
             Self::TimeUnknown(text) => {
                 own("time_unknown", Warning, Nothing, text, "if this lasts, check NTP")
             }

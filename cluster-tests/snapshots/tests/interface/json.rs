@@ -42,6 +42,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("file load.json", "node/daemon", "LoadSeries"),
     ("file rule-use.json", "node/api", "RuleHitStats"),
     ("file services.json", "node/daemon", "PortMemory"),
+    ("file policy-trial.json", "node/daemon", "SavedTrial"),
     ("file services-omitted.json", "node/daemon", "Record"),
     ("file sessions-peers.json", "node/daemon", "SavedPeers"),
     ("file of a tunnel client", "gateway/net", "SeedFileContent"),

@@ -43,6 +43,10 @@ Examples:
     /// The token contains the cluster's fingerprint and a secret. The node sends the secret only after it has
     /// verified that fingerprint. After joining, the node enforces the cluster's policy instead of its policy
     /// file. If the cluster's reply is lost, you can safely run the same command again.
+    ///
+    /// The node discards its own address lists and blocks, and keeps a copy in its state directory. If it has
+    /// list entries or permanent blocks, the command asks for confirmation on a terminal. Without a terminal,
+    /// it then requires --yes and otherwise exits with code 4.
     #[command(override_usage = "tidegate cluster join [OPTIONS] <TOKEN> --address <IP[:PORT]>...")]
     #[command(after_help = "\
 Examples:

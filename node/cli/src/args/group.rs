@@ -45,7 +45,8 @@ pub enum NodeCommand {
     /// command as root, so that it can read `cluster.directory`.
     ///
     /// With -o json, prints `file`, `ok`, `errors` (a count), `diagnostics` (errors in the file) and
-    /// `startup_errors` (the other errors).
+    /// `startup_errors` (the other errors). `startup_warnings` says why the daemon would start without the
+    /// text of its policy file.
     #[command(after_help = "Example:\n  tidegate node check && systemctl restart tidegate")]
     Check {
         /// Node configuration file (node.toml).

@@ -4,6 +4,7 @@ use super::MemberStarter;
 use super::secrets::encrypt_policy_secrets_with_key;
 use crate::core::NodeCore;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{JoinToken, Role, TokenError};
 use tidegate_sync_net::cluster::{
@@ -82,6 +83,15 @@ pub(crate) enum ClusterSetupError {
         /// The role in the configuration.
         configured_role: &'static str,
     },
+    /// Contains a description of the lists and blocks.
+    #[error(
+        "joining would discard this node's {0}; nothing was changed, and the token is still valid\n  help: to \
+         keep them, create the cluster on this node with `tidegate cluster init`, and join the other nodes to \
+         it. Or add them to the cluster first, and pass `--yes` (`discard_lists` in the API)"
+    )]
+    WouldDiscardLists(String),
+    #[error("cannot keep a copy of this node's lists and blocks, so it has not joined: {0}")]
+    ListsNotCopied(String),
     /// The join token cannot be parsed.
     #[error("{0}")]
     InvalidToken(#[from] TokenError),
@@ -134,13 +144,15 @@ impl MemberStarter {
         Ok(cluster)
     }
 
-    /// Joins the cluster that issued `token`.
+    /// Joins the cluster that issued `token`. A node that has list entries or permanent blocks needs
+    /// `may_discard_lists`. Also returns the file that holds what was discarded.
     pub(crate) async fn join_by_token(
         &self,
         core: &NodeCore,
         token: &str,
         params: CreateOrJoinParams,
-    ) -> Result<LocalClusterMember, ClusterSetupError> {
+        may_discard_lists: bool,
+    ) -> Result<(LocalClusterMember, Option<PathBuf>), ClusterSetupError> {
         let _reload_guard = core.policy_reload_lock.lock().await;
         if let (Some(cluster), Ok(token)) = (core.membership.cluster(), JoinToken::parse(token))
             && token.ca_sha256 != cluster.ca_sha256()
@@ -156,6 +168,11 @@ impl MemberStarter {
                 configured_role: configured_role.name(),
             });
         }
+        if let Some(entries) = core.address_lists.describe_lasting_entries().filter(|_| !may_discard_lists) {
+            return Err(ClusterSetupError::WouldDiscardLists(entries));
+        }
+        // The copy must exist first, because a member discards its local lists when it starts after a crash.
+        let copy = core.address_lists.save_copy_before_join().map_err(ClusterSetupError::ListsNotCopied)?;
         // `requested_by` is not needed, because the node that issued the token recorded the operator then.
         let CreateOrJoinParams { node_name, advertised_addresses, requested_by: _ } = params;
         let join = JoinOptions {
@@ -166,6 +183,8 @@ impl MemberStarter {
             timeout: JOIN_TIMEOUT,
         };
         let cluster = self.join(&core.config.cluster.state_directory, join).await?;
+        // Entries may have been added during the join.
+        let copy: Option<PathBuf> = core.address_lists.save_copy_before_join().ok().flatten().or(copy);
         for prefix in core.address_lists.discard_standalone_blocks() {
             tracing::warn!(
                 "the block of {prefix} was discarded when this node joined the cluster; run `tidegate block` \
@@ -175,7 +194,7 @@ impl MemberStarter {
         // After a restart, saved blocks would become the cluster's. A failed save is repeated and reported.
         drop(core.address_lists.save(JOIN_TIMEOUT).await);
         core.membership.set_cluster(Some(cluster.clone()));
-        Ok(cluster)
+        Ok((cluster, copy))
     }
 
     /// Returns the cluster if recovery is allowed, which requires a forwarding node without quorum.

@@ -78,6 +78,7 @@ impl ClusterFixture {
                 &self.node.core,
                 &token.to_string(),
                 CreateOrJoinParams { node_name: "n2".to_owned(), ..member_params() },
+                true,
             )
             .await
             .unwrap();

@@ -23,7 +23,7 @@ async fn snapshot_of_metrics() {
     let (fixture, node) = fixture_and_node("snapshot-metrics", 2, 1_000, 0, &[]).await;
     // A zone without a port causes a notice.
     let policy = format!("{}[[zone]]\nname = 'spare'\nservices = []\n", crate::fake::PERMIT_POLICY);
-    std::fs::write(node.core.policy.path().unwrap(), policy).unwrap();
+    std::fs::write(node.core.config.policy.as_ref().unwrap(), policy).unwrap();
     node.reload_policy(false, None).await.unwrap();
     let scrape = fixture.client.get_text("/metrics").await.unwrap();
     for (name, rest) in

@@ -15,6 +15,7 @@ use tidegate_util::files::{remove_durably, write_state_file};
 
 const LISTS_FILE: &str = "lists.json";
 const BLOCKS_FILE: &str = "blocks.json";
+const COPY_BEFORE_JOIN_FILE: &str = "lists-before-join.json";
 /// Up to this many prefixes, `lists.json` is cheap enough to rewrite for each block.
 const REWRITTEN_PREFIXES_MAX: usize = 4_096;
 
@@ -88,6 +89,12 @@ impl ListFiles {
         let blocks = self.directory.join(BLOCKS_FILE);
         remove_durably(&blocks).map_err(|error| format!("cannot remove {}: {error}", blocks.display()))
     }
+}
+
+/// Saves a state that a join discards, in the form of `lists.json`. Returns the path of the copy.
+pub(super) fn write_copy_before_join(directory: &Path, state: &AddressLists) -> Result<PathBuf, String> {
+    let file: PathBuf = directory.join(COPY_BEFORE_JOIN_FILE);
+    write(&file, state).map(|_| file)
 }
 
 fn read<T: DeserializeOwned>(file: &Path) -> Result<Option<(T, FileDigest)>, String> {

@@ -5,12 +5,12 @@
 //!
 //! A write can hang for as long as the disk does, so it runs on a thread of its own, and never under the state's lock.
 
-use super::list_files::ListFiles;
+use super::list_files::{ListFiles, write_copy_before_join};
 use ipnet::IpNet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tidegate_api::ListVersion;
+use tidegate_api::{ListVersion, format_count};
 use tidegate_rules::{AddressListSnapshot, AddressRanges};
 use tidegate_sync::cluster::NodeId;
 use tidegate_sync::cluster::lists::{AddressLists, ListChange, ListEdit, ListLimitError};
@@ -201,6 +201,26 @@ impl AddressListStore {
         }
     }
 
+    /// Describes a standalone node's lists that have entries, and its permanent blocks. Returns `None` if it has
+    /// neither. Blocks that expire do not count, because fail2ban adds them on any new machine.
+    pub(crate) fn describe_lasting_entries(&self) -> Option<String> {
+        let active: AddressLists = self.active_lists();
+        let mut parts: Vec<String> = active.lists.keys().map(|name| format!("list {name}")).collect();
+        let blocks: usize =
+            active.blocked_prefixes.values().filter(|it| it.expires_unix_ms.is_none()).count();
+        parts.extend((blocks > 0).then(|| format_count(blocks as u64, "permanent block")));
+        (!parts.is_empty()).then(|| parts.join(", "))
+    }
+
+    /// Saves a copy of a standalone node's lists and blocks, and returns its path, unless there are none.
+    pub(crate) fn save_copy_before_join(&self) -> Result<Option<PathBuf>, String> {
+        let active: AddressLists = self.active_lists();
+        if active.lists.is_empty() && active.blocked_prefixes.is_empty() {
+            return Ok(None);
+        }
+        run_blocking(|| write_copy_before_join(&self.directory, &active)).map(Some)
+    }
+
     /// Discards the blocks of a node that is joining a cluster, so that they do not become the cluster's.
     /// Returns their prefixes. The next reconciliation discards the node's lists, and activates the result.
     pub(crate) fn discard_standalone_blocks(&self) -> Vec<IpNet> {
@@ -383,6 +403,17 @@ mod tests {
         assert!(addresses.blocked_addresses.contains(std::net::IpAddr::from([192, 0, 2, 1]).into()));
         std::fs::write(directory.join("lists.json"), "{").unwrap();
         assert!(AddressListStore::open(&directory).is_err_and(|why| why.contains("help:")));
+    }
+
+    /// Fails if a ban by fail2ban stops an unattended join, or if a permanent block does not.
+    #[test]
+    fn only_permanent_blocks_stop_a_join() {
+        let directory = crate::fake::create_temp_dir("lists");
+        let store = AddressListStore::open(directory.path()).unwrap();
+        store.store_block_changes(&[block_change(1, Some(unix_ms() + 600_000))]).unwrap();
+        assert_eq!(store.describe_lasting_entries(), None);
+        store.store_block_changes(&[block_change(2, None)]).unwrap();
+        assert_eq!(store.describe_lasting_entries().as_deref(), Some("1 permanent block"));
     }
 
     fn active_block_ids(store: &AddressListStore) -> Vec<u64> {

@@ -173,6 +173,7 @@ fn configuration_notices(node: &Node, details: &StatusDetails<'_>) -> Vec<String
     notices.extend(node.zone_services_status.other_firewall_warning());
     notices.extend(node.zone_services_status.forward_chain_note());
     notices.extend(super::ipsec::policy_note(&node.core));
+    notices.extend(details.cluster.and_then(|_| node.core.config.describe_missing_member_marker()));
     // A member's cluster status already includes the commit-confirm state.
     notices.extend(node.commit_confirm.awaiting_confirmation_notice().filter(|_| details.cluster.is_none()));
     notices.extend(details.guards.unset_router_settings.iter().map(|setting| {

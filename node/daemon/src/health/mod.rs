@@ -105,6 +105,9 @@ fn add_forwarding_conditions(
                 .extend(zoneless.map(|port| Condition::UndefinedZone { port: port.name, zone: port.zone }));
         }
         None => conditions.push(Condition::NoPolicy(policy_problem.unwrap_or_else(|| {
+            if let Some(reason) = node.core.policy.former_member_error().filter(|_| cluster.is_none()) {
+                return reason.to_string();
+            }
             "no policy is loaded, so all traffic is denied; join a cluster (`tidegate cluster join TOKEN`), \
              create one (`tidegate cluster init`), or set `policy` in the configuration to a policy file"
                 .to_owned()

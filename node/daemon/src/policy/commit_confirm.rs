@@ -35,6 +35,13 @@ impl CommitConfirm {
         state.is_some()
     }
 
+    /// Returns the rollback target if `revision`, or any revision if it is `None`, is awaiting confirmation.
+    pub(crate) fn rollback_target(&self, revision: Option<u32>) -> Option<Arc<ActivePolicy>> {
+        let state = lock(&self.0);
+        let pending = state.as_ref().filter(|it| revision.is_none_or(|revision| revision == it.revision));
+        pending.map(|unconfirmed| unconfirmed.rollback_target.clone())
+    }
+
     /// Ends the wait for confirmation of `revision`, or of any revision if it is `None`. Returns the rollback
     /// target if there was a match.
     pub(crate) fn take_rollback_target(&self, revision: Option<u32>) -> Option<Arc<ActivePolicy>> {

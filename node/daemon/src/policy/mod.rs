@@ -2,13 +2,15 @@
 //!
 //! [`PolicyStore`] holds the active policy and the table of zone, rule and application names, to which
 //! [`PeerNameLearner`] adds the names in replicated sessions. [`commit_confirm`] tracks the unconfirmed
-//! revision of a standalone node. [`crate::core::delivery`] sends the active policy to the workers.
+//! revision of a standalone node, and [`trial_record`] remembers it across restarts.
+//! [`crate::core::delivery`] sends the active policy to the workers.
 //! `omitted_services` decides what it means that a zone has no `services`.
 
 pub(crate) mod commit_confirm;
 mod omitted_services;
 #[cfg(test)]
 mod omitted_services_tests;
+pub(crate) mod trial_record;
 
 pub(crate) use omitted_services::PolicyOrigin;
 
@@ -34,6 +36,7 @@ use tidegate_rules::used_ids::UsedIds;
 use tidegate_rules::{CompileError, Policy, PolicyFile, TUNNEL_ZONE};
 use tidegate_sync::replication::{MAX_LEARNED_NAMES_PER_PEER, NameTable};
 use tidegate_util::lock;
+use trial_record::TrialRecord;
 
 /// Compiles a validated policy against an empty name table, as a newly started process would.
 pub(crate) fn compile_with_empty_name_registry(
@@ -140,6 +143,32 @@ pub(crate) enum PolicyLoadError {
          file\n  help: change the cluster's policy with `tidegate policy apply FILE`"
     )]
     ManagedByCluster(String),
+    /// The node has been a member, as the marker at this path says, and is none now.
+    #[error(
+        "this node was a cluster member and has lost its state, so it ignores its policy file and denies all \
+         traffic; join the cluster again (`tidegate cluster join TOKEN`), or, to enforce the file, check that it \
+         is up to date, delete {} and restart the daemon",
+        .0.display()
+    )]
+    FormerMember(PathBuf),
+    #[error(
+        "cannot save the confirmed policy in {}: {io_error}. The active policy is unchanged\n  help: \
+         `--confirm-within` needs a writable state directory, or a restart would make the new policy permanent",
+        file.display()
+    )]
+    TrialNotSaved { file: PathBuf, io_error: std::io::Error },
+    #[error(
+        "cannot remove {}: {io_error}. Nothing was changed\n  help: make the state directory writable, and \
+         repeat the command; while that file exists, a restart would return to the earlier policy",
+        file.display()
+    )]
+    TrialNotDeleted { file: PathBuf, io_error: std::io::Error },
+    #[error(
+        "cannot read {}: {io_error}\n  help: the policy file may contain a policy that was never confirmed; \
+         check it, and then delete the unreadable file",
+        file.display()
+    )]
+    TrialUnreadable { file: PathBuf, io_error: std::io::Error },
     /// The policy would prevent clients that are connected to the node itself from reconnecting.
     #[error(
         "the new policy would lock out clients that are connected now: {0}. The active policy is \
@@ -184,7 +213,20 @@ pub(crate) struct PolicyStore {
     /// True if the node starts without any state, so that its policy file must have all required keys.
     is_first_start: bool,
     omitted_services: Mutex<OmittedServices>,
+    /// The member's marker, if it existed at the start. The policy file is then ignored.
+    member_marker: Option<PathBuf>,
 }
+
+/// The policy with which a standalone node starts.
+pub(crate) struct StartupPolicy {
+    pub active_policy: Arc<ActivePolicy>,
+    /// The message for the operator if the last confirmed policy has taken the place of the file.
+    pub rollback_notice: Option<String>,
+}
+
+/// What the operator must know while the policy file has a text that was never confirmed.
+pub(crate) const UNCONFIRMED_FILE_ADVICE: &str = "A restart keeps the confirmed policy until the file changes, but \
+    `tidegate policy reload` activates the file. Revert or correct the file, and reload it";
 
 /// A checked policy whose zones without `services` have been resolved.
 type ResolvedPolicy = (CheckedPolicy, Resolution);
@@ -199,6 +241,7 @@ impl PolicyStore {
             last_local_revision_lock: Mutex::new(0),
             is_first_start: false,
             omitted_services: Mutex::default(),
+            member_marker: None,
         }
     }
 
@@ -209,6 +252,7 @@ impl PolicyStore {
         PolicyStore {
             is_first_start,
             omitted_services: Mutex::new(omitted),
+            member_marker: Some(config.member_marker_path()).filter(|marker| marker.exists()),
             ..Self::new(config.policy.clone())
         }
     }
@@ -236,8 +280,9 @@ impl PolicyStore {
         (checked, resolution.unwrap_or_default())
     }
 
-    pub(crate) fn path(&self) -> Option<&PathBuf> {
-        self.path.as_ref()
+    /// Returns the reason why a node that is not a member must not use its policy file.
+    pub(crate) fn former_member_error(&self) -> Option<PolicyLoadError> {
+        self.path.as_ref().and(self.member_marker.clone()).map(PolicyLoadError::FormerMember)
     }
 
     /// Returns the active policy.
@@ -250,42 +295,81 @@ impl PolicyStore {
         self.name_registry.load_full()
     }
 
-    /// Reads, validates and compiles the policy file, and makes it the active policy with the next revision
-    /// number. The first load validates leniently, so that a node still starts after an upgrade. `check_change`
-    /// can veto the change. The caller must send the policy to the workers.
+    fn policy_path(&self) -> Result<&PathBuf, PolicyLoadError> {
+        self.path.as_ref().ok_or(PolicyLoadError::NoFile)
+    }
+
+    pub(crate) fn read_policy_file(&self) -> Result<String, PolicyLoadError> {
+        if let Some(error) = self.former_member_error() {
+            return Err(error);
+        }
+        let file: &PathBuf = self.policy_path()?;
+        read_utf8(file, tidegate_policy::FILE_BYTES_MAX).map_err(|error| match error {
+            TextError::Read(io_error) => PolicyLoadError::ReadFailed { file: file.clone(), io_error },
+            error => {
+                let source_name: String = file.display().to_string();
+                let diagnostics = vec![Diagnostic::from_text_error(&source_name, &error)];
+                PolicyLoadError::Invalid { source_name, text: String::new(), diagnostics }
+            }
+        })
+    }
+
+    /// Activates the first policy of a node that is not a member, and writes nothing. Returns `None` if the node
+    /// must wait for a cluster.
+    pub(crate) fn load_at_start(
+        &self,
+        record: &TrialRecord,
+    ) -> Result<Option<StartupPolicy>, PolicyLoadError> {
+        if self.path.is_none() || self.member_marker.is_some() {
+            return Ok(None);
+        }
+        let file_text: String = self.read_policy_file()?;
+        let confirmed_text: Option<String> = record.replacement_for(&file_text)?;
+        let active_policy =
+            self.activate_file(confirmed_text.as_ref().unwrap_or(&file_text), |_, _| Ok(()))?;
+        let rollback_notice: Option<String> = confirmed_text.map(|_| {
+            format!(
+                "the policy in {} was never confirmed, so the node starts with the last confirmed policy. \
+                 {UNCONFIRMED_FILE_ADVICE}",
+                active_policy.loaded_from
+            )
+        });
+        Ok(Some(StartupPolicy { active_policy, rollback_notice }))
+    }
+
+    #[cfg(test)]
     pub(crate) fn load_and_activate(
         &self,
         check_change: impl FnOnce(Option<&PolicyFile>, &PolicyFile) -> Result<(), PolicyLoadError>,
     ) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
-        let file = self.path.as_ref().ok_or(PolicyLoadError::NoFile)?;
-        let source_name = file.display().to_string();
-        let text = read_utf8(file, tidegate_policy::FILE_BYTES_MAX).map_err(|error| match error {
-            TextError::Read(io_error) => PolicyLoadError::ReadFailed { file: file.clone(), io_error },
-            error => {
-                let diagnostics = vec![Diagnostic::from_text_error(&source_name, &error)];
-                PolicyLoadError::Invalid {
-                    source_name: source_name.clone(),
-                    text: String::new(),
-                    diagnostics,
-                }
-            }
-        })?;
+        self.activate_file(&self.read_policy_file()?, check_change)
+    }
+
+    /// Validates and compiles the text of the policy file, and makes it the active policy with the next revision
+    /// number. The first load validates leniently, so that a node still starts after an upgrade. `check_change`
+    /// can veto the change. The caller must send the policy to the workers.
+    pub(crate) fn activate_file(
+        &self,
+        text: &str,
+        check_change: impl FnOnce(Option<&PolicyFile>, &PolicyFile) -> Result<(), PolicyLoadError>,
+    ) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
+        let source_name: String = self.policy_path()?.display().to_string();
         let mut last_revision = lock(&self.last_local_revision_lock);
         let (diagnostics, mut parsed): CheckedPolicy = match *last_revision {
-            0 if self.is_first_start => check_first_policy(&source_name, &text),
-            0 => check_committed_policy(&source_name, &text),
-            _ => check_at_current_time(&source_name, &text),
+            0 if self.is_first_start => check_first_policy(&source_name, text),
+            0 => check_committed_policy(&source_name, text),
+            _ => check_at_current_time(&source_name, text),
         };
-        let mut full_text = Cow::Borrowed(text.as_str());
+        let mut full_text = Cow::Borrowed(text);
         // Replace `hidden:` placeholders with the secrets from the active policy. With no active policy, a
         // placeholder is only a warning, because enforcing the rest is better than having no policy.
         if let Some(before) = self.active_policy().filter(|_| parsed.is_some()) {
-            full_text = fill_in_secret_placeholders(&source_name, &text, Some(before.policy.source_text()))
+            full_text = fill_in_secret_placeholders(&source_name, text, Some(before.policy.source_text()))
                 .map_err(|diagnostics| PolicyLoadError::Invalid {
-                source_name: source_name.clone(),
-                text: text.clone(),
-                diagnostics,
-            })?;
+                    source_name: source_name.clone(),
+                    text: text.to_owned(),
+                    diagnostics,
+                })?;
             if let Cow::Owned(full_text) = &full_text {
                 parsed = check_at_current_time(&source_name, full_text).1;
             }

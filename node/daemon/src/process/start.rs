@@ -8,7 +8,8 @@ use crate::core::journal::JournalEvent;
 use crate::core::schedule_clock::ScheduleClock;
 use crate::drills::faults::FaultInjector;
 use crate::node::Node;
-use crate::policy::{ActivePolicy, PolicyLoadError, PolicyStore};
+use crate::policy::trial_record::TrialRecord;
+use crate::policy::{PolicyLoadError, PolicyStore, StartupPolicy};
 use crate::process::assemble::{NodeAssemblyInputs, assemble_node};
 use crate::process::caps;
 use crate::process::logging;
@@ -31,6 +32,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::serve::{ApiListener, serve};
 use tidegate_api::{GuardStatus, ReadOnlyUnixGroup};
+use tidegate_config::startup::StartupPrediction;
 use tidegate_config::{Config, Role};
 use tidegate_health::condition::Condition;
 use tidegate_policy::secrets::redact_lines;
@@ -138,9 +140,9 @@ fn run_node(config_path: &Path, build_router: ControlRouterFn) -> Result<(), Com
     result
 }
 
-/// Returns the reasons why the daemon would refuse to start with this valid configuration on this machine.
-/// Changes nothing, and works while a daemon runs.
-pub fn find_startup_errors(config: &Config) -> Vec<String> {
+/// Predicts a start with this valid configuration on this machine. Changes nothing, and works while a daemon runs.
+pub fn predict_startup(config: &Config) -> StartupPrediction {
+    let mut warnings: Vec<String> = Vec::new();
     let directory: &Path = &config.cluster.state_directory;
     let role_or_policy: Result<(), CommandFailure> = if LocalClusterMember::is_member_directory(directory) {
         IdentityDirectory::open(directory)
@@ -149,12 +151,20 @@ pub fn find_startup_errors(config: &Config) -> Vec<String> {
             .and_then(|identity| identity.map_or(Ok(()), |identity| check_member_role(config, identity.role)))
     } else if config.policy.is_some() {
         let policy_store: PolicyStore = PolicyStore::open(config, is_first_start(directory));
-        policy_store.load_and_activate(|_, _| Ok(())).map(drop).map_err(policy_load_failure)
+        // A user who may not enter the state directory cannot tell a member from a former one.
+        let is_hidden: bool =
+            std::fs::read_dir(directory).is_err_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied);
+        warnings.extend(policy_store.former_member_error().filter(|_| !is_hidden).map(|it| it.to_string()));
+        let loaded = policy_store.load_at_start(&TrialRecord::in_directory(directory));
+        loaded.map(|it| warnings.extend(it.and_then(|it| it.rollback_notice))).map_err(policy_load_failure)
     } else {
         Ok(())
     };
     let failures: [Option<CommandFailure>; 2] = [find_read_only_group(config).err(), role_or_policy.err()];
-    failures.into_iter().flatten().map(|failure| failure.message).collect()
+    StartupPrediction {
+        errors: failures.into_iter().flatten().map(|failure| failure.message).collect(),
+        warnings,
+    }
 }
 
 /// Returns true if the state directory is empty and writable, or is missing and can be created. Changes nothing.
@@ -225,13 +235,13 @@ fn policy_load_failure(error: PolicyLoadError) -> CommandFailure {
     CommandFailure::new(Exit::Usage, message)
 }
 
-/// Opens the cluster membership if the node has one. Otherwise loads the local policy file, if one is
-/// configured.
+/// Opens the cluster membership if the node has one. Otherwise loads the local policy, if the node has one
+/// and has never been a member.
 async fn open_cluster_or_load_policy(
     config: &mut Config,
     member_starter: &MemberStarter,
     policy_store: &PolicyStore,
-) -> Result<(Option<LocalClusterMember>, Option<Arc<ActivePolicy>>), CommandFailure> {
+) -> Result<(Option<LocalClusterMember>, Option<StartupPolicy>), CommandFailure> {
     let directory = &config.cluster.state_directory;
     let opened = member_starter.start_stored_member(directory).await;
     if let Some(cluster) =
@@ -244,14 +254,20 @@ async fn open_cluster_or_load_policy(
         config.name = cluster.local_node_name().to_owned();
         return Ok((Some(cluster), None));
     }
-    if policy_store.path().is_none() {
-        return Ok((None, None));
+    if let Some(reason) = policy_store.former_member_error() {
+        tracing::warn!("{reason}");
     }
-    let active_policy = policy_store.load_and_activate(|_, _| Ok(())).map_err(policy_load_failure)?;
-    for warning in &active_policy.warnings {
+    let record: TrialRecord = TrialRecord::in_directory(directory);
+    let Some(loaded) = policy_store.load_at_start(&record).map_err(policy_load_failure)? else {
+        return Ok((None, None));
+    };
+    if loaded.rollback_notice.is_none() {
+        record.discard();
+    }
+    for warning in &loaded.active_policy.warnings {
         tracing::warn!("{}", warning.render(None).trim_end());
     }
-    Ok((None, Some(active_policy)))
+    Ok((None, Some(loaded)))
 }
 
 /// Returns the hashes of the policy revisions whose text this member has stored, oldest first.
@@ -360,8 +376,10 @@ async fn start_node(
         network_runtime,
         MemberOptions { listen_addresses, impairments: impairments.clone(), ..MemberOptions::default() },
     );
-    let (member_cluster, active_policy) =
+    let (member_cluster, local_policy) =
         open_cluster_or_load_policy(&mut config, &member_starter, &policy_store).await?;
+    let (active_policy, rollback_notice) =
+        local_policy.map(|it| (it.active_policy, it.rollback_notice)).unzip();
     let stored_revisions: Vec<[u8; 32]> = member_cluster.iter().flat_map(stored_revision_hashes).collect();
     policy_store.finish_start(&config.cluster.state_directory, &stored_revisions);
     let incarnation = next_incarnation(&config, member_cluster.is_some()).await?;
@@ -389,6 +407,12 @@ async fn start_node(
     let (node, xdp) = assemble_node(params, tasks)?;
     if last_stop::take_sessions_on_peer(&node.core.config.cluster.state_directory) {
         node.replication.await_saved_sessions_of_peers();
+    }
+    if let Some(notice) = rollback_notice.flatten() {
+        node.problems.report(Condition::PolicyRolledBack, notice);
+    }
+    if member_cluster.is_some() {
+        node.retire_policy_file();
     }
     node.core.membership.set_cluster(member_cluster);
     if let Some(saved) = member_sessions {

@@ -20,6 +20,7 @@ use crate::cluster::{ClusterSetupError, CreateOrJoinParams, MemberStarter, repor
 use crate::core::display::member_name;
 use crate::node::Node;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tidegate_api::timestamp::{rfc3339_from_unix_ms, rfc3339_from_unix_s};
@@ -139,6 +140,7 @@ fn join_response(cluster: &LocalClusterMember, changed: bool) -> JoinResponse {
         policy_revision: cluster.subscribe_policy().borrow().as_ref().map(|p| p.revision),
         changed,
         unanswered_nodes: Vec::new(),
+        discarded_lists_file: None,
     }
 }
 
@@ -179,11 +181,11 @@ pub(super) async fn init(
     }
     let params = create_or_join_params(&node, node_name.as_deref(), &addresses, operator)?;
     let founder: Arc<Node> = node.clone();
-    let created: Result<LocalClusterMember, ApiError> =
-        run_uncancellable(
-            async move { founder.member_starter.init_cluster(&founder.core, name, params).await },
-        )
-        .await;
+    let created: Result<LocalClusterMember, ApiError> = run_uncancellable(async move {
+        let created = founder.member_starter.init_cluster(&founder.core, name, params).await;
+        created.inspect(|_| founder.retire_policy_file())
+    })
+    .await;
     match created {
         Ok(cluster) => Ok(join_response(&cluster, true)),
         Err(error) => unchanged_membership_or(error, &node, |cluster| {
@@ -197,17 +199,21 @@ pub(super) async fn join(
     operator: Operator,
     request: JoinRequest,
 ) -> ApiResult<JoinResponse> {
-    let JoinRequest { token, node: node_name, addresses, if_needed } = request;
+    let JoinRequest { token, node: node_name, addresses, if_needed, discard_lists } = request;
     // The fingerprint identifies the cluster even if the token is used, expired or no longer recorded.
     let token_ca_sha256: Option<[u8; 32]> = JoinToken::parse(&token).ok().map(|token| token.ca_sha256);
     let params = create_or_join_params(&node, node_name.as_deref(), &addresses, operator)?;
     let joining_node = node.clone();
-    let joined: Result<LocalClusterMember, ApiError> = run_uncancellable(async move {
-        joining_node.member_starter.join_by_token(&joining_node.core, &token, params).await
+    let joined: Result<(LocalClusterMember, Option<PathBuf>), ApiError> = run_uncancellable(async move {
+        let joined = joining_node
+            .member_starter
+            .join_by_token(&joining_node.core, &token, params, discard_lists)
+            .await;
+        joined.inspect(|_| joining_node.retire_policy_file())
     })
     .await;
-    let cluster: LocalClusterMember = match joined {
-        Ok(cluster) => cluster,
+    let (cluster, copy) = match joined {
+        Ok(joined) => joined,
         Err(error) => {
             return unchanged_membership_or(error, &node, |cluster| {
                 if_needed && token_ca_sha256 == Some(cluster.ca_sha256())
@@ -224,7 +230,8 @@ pub(super) async fn join(
         tokio::time::sleep(POST_JOIN_POLICY_POLL_INTERVAL).await;
     }
     let unanswered_nodes: Vec<UnansweredNode> = members_behind(&cluster).await;
-    Ok(JoinResponse { unanswered_nodes, ..join_response(&cluster, true) })
+    let discarded_lists_file: Option<String> = copy.map(|file| file.display().to_string());
+    Ok(JoinResponse { unanswered_nodes, discarded_lists_file, ..join_response(&cluster, true) })
 }
 
 fn parse_role(text: &str) -> Result<Role, ApiError> {

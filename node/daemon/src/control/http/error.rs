@@ -88,7 +88,11 @@ impl From<PolicyLoadError> for ApiError {
             PolicyLoadError::Invalid { diagnostics, .. } => {
                 ApiError::usage(message).with_diagnostics(diagnostics)
             }
-            PolicyLoadError::ManagedByCluster(_) => ApiError::conflict(message),
+            PolicyLoadError::ManagedByCluster(_)
+            | PolicyLoadError::FormerMember(_)
+            | PolicyLoadError::TrialNotSaved { .. }
+            | PolicyLoadError::TrialNotDeleted { .. }
+            | PolicyLoadError::TrialUnreadable { .. } => ApiError::conflict(message),
             PolicyLoadError::WouldLockOutClients(_) | PolicyLoadError::WouldLoseWireGuardKey => {
                 ApiError::refused(message)
             }
@@ -109,7 +113,9 @@ impl From<ClusterSetupError> for ApiError {
             ClusterSetupError::OpenFailed(MemberOpenError::JoinFailed { .. }) => {
                 ApiError::unreachable(message)
             }
-            ClusterSetupError::HasQuorum(_) => ApiError::refused(message),
+            ClusterSetupError::HasQuorum(_) | ClusterSetupError::WouldDiscardLists(_) => {
+                ApiError::refused(message)
+            }
             _ => ApiError::conflict(message),
         }
     }

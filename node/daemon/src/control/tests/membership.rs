@@ -22,7 +22,13 @@ async fn join(
     if_needed: bool,
 ) -> Result<JoinResponse, CommandFailure> {
     let addresses = vec!["127.0.0.1:0".to_owned()];
-    let request = JoinRequest { token: token.token.clone(), node: Some("fw-2".into()), addresses, if_needed };
+    let request = JoinRequest {
+        token: token.token.clone(),
+        node: Some("fw-2".into()),
+        addresses,
+        if_needed,
+        discard_lists: false,
+    };
     fixture.client.query(request::JoinCluster, &request).await
 }
 
