@@ -33,9 +33,13 @@ for end in left:1 right:2; do
   ip netns exec $host ethtool -K port gro on
   join $host port "$number" "v$host"
 done
+native_veths() {
+  printf '[express]\nmode = "on"\n'
+  for host in left right; do port $host v$host; echo 'hook = "xdp"'; done
+}
 
 echo "== veth pairs with the fast path enabled explicitly"
-start 2 < <(printf '[express]\nmode = "on"\n'; port left vleft; port right vright)
+start 2 < <(native_veths)
 check yes left 2 "through the node"
 measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between veth pairs use the fast path"
@@ -45,7 +49,7 @@ stop
 if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
   echo "== a veth peer that rejects redirected frames"
   ip netns exec right ethtool -K port gro off
-  start 2 < <(printf '[express]\nmode = "on"\n'; port left vleft; port right vright)
+  start 2 < <(native_veths)
   check yes left 2 "through the node"
   measure_fast_path left 2
   measure_fast_path left 2

@@ -22,6 +22,7 @@ finish() {
   exit $failed
 }
 for kernel in stock trixie latest; do VM_NICS= run $kernel smoke.sh; done
+VM_NICS= run stock stray-tags.sh
 [ -z "${TIDEGATE_PREVIOUS:-}" ] || VM_FILE=$TIDEGATE_PREVIOUS VM_NICS= run trixie upgrade.sh
 [ "${1:-}" != smoke ] || finish
 

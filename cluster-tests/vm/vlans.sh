@@ -90,11 +90,4 @@ sleep 1
 check no red 2 "an interface was removed or replaced"
 uses_fast_path blue 1 "after another VLAN was removed"
 stop
-
-if [ "$kind" = veth ] && [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 608) }')" = 1 ]; then
-  echo "== native XDP on a trunk that hides tags"
-  start 2 < <(port grey trunk; echo 'hook = "xdp"'; port green hub1a)
-  says "VLAN tags are not visible" tidegate status
-  stop
-fi
 exit $failed

@@ -71,8 +71,9 @@ pub fn start_lab(test_name: &str, adjust: impl FnOnce(&mut LabSpec)) -> TestLab 
     let no_fastpath_reason = is_switch_set("TIDEGATE_NO_FASTPATH").then_some("TIDEGATE_NO_FASTPATH is set");
     let mut spec = LabSpec { no_fastpath_reason, prioritize_daemons: true, ..LabSpec::new(name) };
     adjust(&mut spec);
-    if spec.no_fastpath_reason.is_none() && !spec.uses_tc && !kernel_reports_xdp_features() {
+    if spec.no_fastpath_reason.is_none() && !spec.uses_tc && !veths_are_native_by_default() {
         spec.extra_node_config += "\n[express]\nmode = \"on\"\n";
+        spec.extra_port_config = "hook = \"xdp\"\n";
     }
     if spec.nodes > 1 {
         // The next test of a single node may be minutes away, and idle labs use CPU time meanwhile.
@@ -94,10 +95,10 @@ pub fn is_switch_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| value != "0")
 }
 
-/// Returns false before Linux 6.3, where a node does not use native XDP on veth by default.
-fn kernel_reports_xdp_features() -> bool {
+/// Returns false before Linux 6.8, where a veth hides VLAN tags from XDP.
+fn veths_are_native_by_default() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
-    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([6, 3])
+    release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()).ge([6, 8])
 }
 
 /// Returns a suffix that makes a repeated lab name unique. It is empty for the first use.

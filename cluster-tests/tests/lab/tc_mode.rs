@@ -2,6 +2,7 @@
 
 mod attachment;
 mod guests;
+mod hidden_tags;
 
 use std::time::Duration;
 
@@ -62,9 +63,10 @@ fn assert_bulk_tcp_is_offloaded(lab: &TestLab) {
 fn restart_with_hook(lab: &mut TestLab, hook: &str) {
     lab.daemon().unwrap().kill().unwrap();
     let file = lab.plan().nodes[0].dir.join("node.toml").display().to_string();
+    let delete_hook = "/^interface = .outside/,/^$/{/^hook/d}";
     shell(
         &lab.node(),
-        &format!("sed -i -e '/^hook/d' -e '/^interface = .outside/a hook = \"{hook}\"' {file}"),
+        &format!("sed -i -e '{delete_hook}' -e '/^interface = .outside/a hook = \"{hook}\"' {file}"),
     );
     lab.restart_daemon(&StopFlag::default()).unwrap();
 }

@@ -134,7 +134,7 @@ pub(crate) fn disable_rx_vlan_offload(name: &str) -> bool {
     set_features(name, &["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"], false).unwrap_or(true)
 }
 
-/// Switches features on or off in one request, and returns true if the first has the wanted state afterwards.
+/// Switches features on or off in one request, and returns true if all have the wanted state afterwards.
 pub(crate) fn set_features(name: &str, feature_names: &[&str], is_on: bool) -> Option<bool> {
     let features: EthtoolGetFeatures = read_features(name)?;
     // The bit numbers differ between kernels.
@@ -172,6 +172,6 @@ pub(crate) fn set_features(name: &str, feature_names: &[&str], is_on: bool) -> O
         ethtool_ioctl(name, &mut change);
         active = active_features(name);
     }
-    let (word, mask) = (*words_and_masks.first()?)?;
-    Some(active[word] & mask == wanted & mask)
+    let words_and_masks: Vec<(usize, u32)> = words_and_masks.into_iter().collect::<Option<_>>()?;
+    Some(words_and_masks.iter().all(|&(word, mask)| active[word] & mask == wanted & mask))
 }

@@ -254,7 +254,8 @@ impl<P: PacketPipeline> PortManager<P> {
             Some(ReopenRequest { cause, tc_mode_reason: tc_reason.filter(|it| it.is_permanent).cloned() })
         };
         if !device.program.sees_vlan_tags()
-            && (table.native_bond_of(current.ifindex).is_some() || table.has_configured_vlan(current.ifindex))
+            && (table.native_bond_of(current.ifindex).is_some()
+                || table.needs_vlan_tags(current, current.ifindex))
         {
             return reopen("the interface hides VLAN tags from XDP".to_owned());
         }

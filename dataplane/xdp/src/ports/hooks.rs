@@ -24,7 +24,7 @@ pub(super) struct HookRequest {
 
 impl PortTable {
     /// Returns true if a VLAN of this interface is a configured port, even one that is down.
-    pub(super) fn has_configured_vlan(&self, ifindex: u32) -> bool {
+    fn has_configured_vlan(&self, ifindex: u32) -> bool {
         self.configured_interfaces
             .values()
             .any(|info| info.vlan.is_some_and(|it| it.parent_ifindex == ifindex))
@@ -35,6 +35,14 @@ impl PortTable {
         let mut interfaces = ports.iter().filter_map(|port| self.configured_interfaces.get(&port));
         interfaces
             .any(|info| info.ifindex == ifindex || info.vlan.is_some_and(|it| it.parent_ifindex == ifindex))
+    }
+
+    /// Returns true if `device` must leave native XDP should it hide VLAN tags there. `served` is the interface of
+    /// its ports. Behind an operator's filter, the TC program may get no packets at all.
+    pub(super) fn needs_vlan_tags(&self, device: &InterfaceInfo, served: u32) -> bool {
+        self.has_configured_vlan(served)
+            || !self.has_any_port(served, self.settings.forced_xdp_ports)
+                && TcHook::ingress(device).can_run_first()
     }
 
     /// Returns why native XDP should not be tried on `device`, which serves the ports on the interface `served`.
@@ -51,6 +59,13 @@ impl PortTable {
                     .filter(|_| !self.has_any_port(served, self.settings.forced_xdp_ports))
             })
             .or_else(|| program::kernel_crash_risk(device))
+            .or_else(|| {
+                // Other kinds of interfaces rarely have native XDP, which is then the better reason.
+                (matches!(device.link_kind.as_deref(), None | Some("veth"))
+                    && self.needs_vlan_tags(device, served)
+                    && program::probe_vlan_tags_hidden(device))
+                .then(hidden_vlan_tags)
+            })
     }
 
     /// Fails if the port must use native XDP, and the device with this ifindex is in TC mode.
@@ -113,8 +128,8 @@ impl<P: PacketPipeline> PortManager<P> {
                 return Err(PortError::TooManyQueues { name, queues, max: MAX_RX_QUEUES });
             }
             tc_reason = program.attach(info, limits, maps)?.or_else(|| {
-                (!program.sees_vlan_tags() && table.has_configured_vlan(info.ifindex))
-                    .then(|| TcModeReason::temporary("XDP programs cannot see its VLAN tags"))
+                (!program.sees_vlan_tags() && table.needs_vlan_tags(info, info.ifindex))
+                    .then(hidden_vlan_tags)
             });
         }
         let Some(reason) = tc_reason else {
@@ -143,6 +158,12 @@ fn ensure_not_in_use(info: &InterfaceInfo, socket_ifindex: u32) -> Result<(), Po
         return Err(PortError::BindFailed { name: info.name.clone(), queue: 0, source });
     }
     Ok(())
+}
+
+fn hidden_vlan_tags() -> TcModeReason {
+    TcModeReason::temporary(
+        "XDP programs cannot see its VLAN tags, and would treat tagged frames as untagged",
+    )
 }
 
 fn native_unavailable(info: &InterfaceInfo, reason: &TcModeReason) -> PortError {
