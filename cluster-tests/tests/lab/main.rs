@@ -30,6 +30,7 @@ mod fastpath;
 mod first_run;
 mod flaps;
 mod forged_segments;
+mod forged_sources;
 mod fragments;
 mod ftp;
 mod ha_commands;
