@@ -5,6 +5,7 @@
 //! every text that it receives or shows. They list the peers from files rather than the added ones, so a peer that
 //! an older release has added counts as added.
 
+use crate::origin::origin_headers;
 use crate::peer_range::wireguard_peer_ranges;
 use crate::peer_tables::{PeerTable, peer_tables};
 use schemars::JsonSchema;
@@ -28,7 +29,7 @@ pub enum PeerMode {
     /// A file. It must have the peers that commands have added, unless it is an export that had them.
     #[default]
     File,
-    /// A file that may remove any peer (`--remove-peers`).
+    /// A file that may remove any peer (`--remove-peers`), or into which the client has copied the peers to keep.
     RemovePeers,
     /// An edited copy of the active policy. Its new peers count as added by a command.
     Edit,
@@ -51,7 +52,8 @@ impl PeerMode {
 pub struct PeerChange<'a> {
     pub text: &'a str,
     pub mode: PeerMode,
-    /// The keys in `text` that `--keep-peers` has appended to the file.
+    /// The keys that stay added although `text` has them: those that `--keep-peers` has appended to the file, and
+    /// the added ones of an exported revision.
     pub kept: &'a [PublicKey],
     /// If `text` is an export of this cluster, the exported revision. Empty if that is no longer stored.
     pub exported: Option<&'a str>,
@@ -81,9 +83,29 @@ impl PeerRecords {
         })
     }
 
-    /// Returns the records of a cluster that is founded with the policy file `text`.
-    pub fn of_first_policy(text: &str) -> PeerRecords {
-        PeerRecords { from_file: peer_keys(text), ..PeerRecords::read(text).unwrap_or_default() }
+    /// Gives each peer of `text` the origin that it has in the first of the `stored` policies with records that
+    /// has its key. `stored` is ordered newest first.
+    #[must_use]
+    pub fn with_latest_origins<'a>(
+        mut self,
+        text: &str,
+        stored: impl Iterator<Item = &'a str>,
+    ) -> PeerRecords {
+        let mut undecided: BTreeSet<PublicKey> = peer_keys(text);
+        for policy in stored {
+            if undecided.is_empty() {
+                break;
+            }
+            let Some(records) = PeerRecords::read(policy) else { continue };
+            for key in peer_keys(policy).into_iter().filter(|key| undecided.remove(key)) {
+                if records.from_file.contains(&key) {
+                    self.from_file.insert(key);
+                } else {
+                    self.from_file.remove(&key);
+                }
+            }
+        }
+        self
     }
 
     /// Drops the records that contradict the peers of `text`, as after a change through an older release.
@@ -159,10 +181,10 @@ impl PeerRecords {
             PeerMode::Revoke => next.revoked.extend(old.difference(&new)),
             PeerMode::Restore => {
                 let saved: PeerRecords = PeerRecords::read(change.text).unwrap_or_default();
-                let mut known: BTreeSet<PublicKey> = old.iter().chain(&self.revoked).copied().collect();
+                let mut known: BTreeSet<PublicKey> = self.revoked.iter().copied().collect();
                 let older = saved.revoked.into_iter().filter(|key| known.insert(*key));
                 next.revoked = older.chain(next.revoked).collect();
-                next.from_file.extend(saved.from_file);
+                next.from_file = saved.from_file;
             }
         }
         next.from_file.retain(|key| new.contains(key));
@@ -170,6 +192,16 @@ impl PeerRecords {
         next.revoked.drain(..next.revoked.len().saturating_sub(REVOKED_KEYS_MAX));
         Ok(next)
     }
+}
+
+/// Returns revision 1 of a cluster that is founded with the policy file `text`, with its peers recorded as from a
+/// file. Returns `None` if `text` needs no change: it has no peers, has the records of a backup, or is an export,
+/// whose peers may have been added by commands.
+pub fn with_founding_records(text: &str) -> Option<String> {
+    let records: PeerRecords = PeerRecords { from_file: peer_keys(text), revoked: Vec::new() };
+    let is_from_cluster: bool = PeerRecords::read(text).is_some() || origin_headers(text).next().is_some();
+    (!is_from_cluster && !records.from_file.is_empty())
+        .then(|| records.append_to(&without_peer_records(text)))
 }
 
 /// Returns `text` without its records. This reverses [`PeerRecords::append_to`] exactly.
@@ -209,6 +241,7 @@ fn names_with_key(peers: &[PeerTable], is_wanted: impl Fn(&PublicKey) -> bool) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::origin::ExportOrigin;
 
     fn key(letter: char) -> PublicKey {
         PublicKey([letter as u8; 32])
@@ -283,7 +316,38 @@ mod tests {
     fn only_a_backup_brings_records() {
         let text: String = records("n", "ax").append_to(&policy("n"));
         assert_eq!(apply(change(&text, PeerMode::RemovePeers)), Ok(records("n", "r")));
-        assert_eq!(apply(change(&text, PeerMode::Restore)), Ok(records("n", "xr")));
+        assert_eq!(apply(change(&text, PeerMode::Restore)), Ok(records("n", "axr")));
+    }
+
+    /// Fails if the file that founded a rebuilt cluster overrides the backup's origins or revocations.
+    #[test]
+    fn restore_takes_the_records_of_the_backup() {
+        let backup: String = records("f", "s").append_to(&policy("fa"));
+        let restored = records("fas", "").after(&policy("fas"), change(&backup, PeerMode::Restore));
+        assert_eq!(restored, Ok(records("f", "s")));
+    }
+
+    /// Fails if a cluster that is founded with a backup or an export lets a deployment delete added peers.
+    #[test]
+    fn only_a_plain_file_gets_founding_records() {
+        assert_eq!(with_founding_records(&policy("fa")), Some(records("fa", "").append_to(&policy("fa"))));
+        let export: String = format!("{}\n{}", ExportOrigin { revision: 3, cluster: "edge" }, policy("fa"));
+        for text in [records("f", "r").append_to(&policy("fa")), export, policy("")] {
+            assert_eq!(with_founding_records(&text), None, "{text}");
+        }
+    }
+
+    /// Fails if a peer that was deleted from the file returns as an added one, or an older record wins.
+    #[test]
+    fn latest_record_of_a_key_decides() {
+        let stored = [
+            policy("fal"),
+            records("f", "").append_to(&policy("fa")),
+            records("al", "").append_to(&policy("al")),
+        ];
+        let merged =
+            records("ao", "r").with_latest_origins(&policy("falno"), stored.iter().map(String::as_str));
+        assert_eq!(merged, records("flo", "r"));
     }
 
     /// Fails if applying a file again would count as a change, or if the removal joins two lines.

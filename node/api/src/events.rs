@@ -87,7 +87,8 @@ pub struct EventInfo {
     /// Policy revision.
     #[serde(rename = "revision", default, skip_serializing_if = "Option::is_none")]
     pub policy_revision: Option<u32>,
-    /// SHA-256 of the policy text, in hexadecimal.
+    /// SHA-256 of the stored policy text, in hexadecimal. In a cluster, that text has encrypted secrets and the
+    /// records of the WireGuard peers, so its hash can differ from that of the applied file.
     #[serde(rename = "sha256", default, skip_serializing_if = "Option::is_none")]
     pub policy_sha256: Option<String>,
     /// The node that a redundancy group moved from.

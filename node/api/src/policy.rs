@@ -23,7 +23,8 @@ pub struct PolicyCheck {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyDetails {
     pub revision: u32,
-    /// SHA-256 of the policy text, in hexadecimal.
+    /// SHA-256 of the stored policy text, in hexadecimal. In a cluster, that text has encrypted secrets and the
+    /// records of the WireGuard peers, so its hash can differ from that of the applied file.
     pub sha256: String,
     /// Origin of the policy: a file, or the cluster.
     #[serde(rename = "source")]
@@ -319,7 +320,8 @@ pub struct ConfirmRequest {
 pub struct PolicyChangeResponse {
     /// The active revision. With `dry_run`, this is the revision before the change.
     pub revision: u32,
-    /// SHA-256 of the policy text, in hexadecimal.
+    /// SHA-256 of the stored policy text, in hexadecimal. In a cluster, that text has encrypted secrets and the
+    /// records of the WireGuard peers, so its hash can differ from that of the applied file.
     pub sha256: String,
     /// True if the same text was already active, so nothing changed.
     pub unchanged: bool,
@@ -493,7 +495,8 @@ pub struct RevisionInfo {
     /// The node that received the request.
     #[serde(rename = "via")]
     pub via_node: String,
-    /// SHA-256 of the policy text, in hexadecimal.
+    /// SHA-256 of the stored policy text, in hexadecimal. In a cluster, that text has encrypted secrets and the
+    /// records of the WireGuard peers, so its hash can differ from that of the applied file.
     pub sha256: String,
     /// Length of the policy text.
     #[serde(rename = "bytes")]

@@ -20,7 +20,8 @@ pub struct Status {
     pub uptime_s: f64,
     /// The active policy revision; null if no policy is loaded.
     pub policy_revision: Option<u32>,
-    /// SHA-256 of the policy text, in hexadecimal.
+    /// SHA-256 of the stored policy text, in hexadecimal. In a cluster, that text has encrypted secrets and the
+    /// records of the WireGuard peers, so its hash can differ from that of the applied file.
     pub policy_sha256: Option<String>,
     /// Null on a standalone node.
     pub cluster: Option<super::ClusterStatus>,

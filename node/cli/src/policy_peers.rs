@@ -25,6 +25,7 @@ pub(super) struct ActivePolicy {
     pub(super) text: String,
     /// The keys that commands have added. `None` if the daemon does not record them.
     added_peers: Option<Vec<PublicKey>>,
+    export_header: Option<String>,
 }
 
 /// Compares the peers of `change` with the active ones. With `keep_peers`, appends those that commands have
@@ -35,20 +36,37 @@ pub(super) async fn review_apply(
     change: &mut ApplyRequest,
     keep_peers: bool,
 ) -> Result<(), CommandFailure> {
-    let ActivePolicy { revision, text: active, added_peers } = fetch_active_policy(client).await?;
+    let ActivePolicy { revision, text: active, added_peers, export_header } =
+        fetch_active_policy(client).await?;
+    let added: &[PublicKey] = added_peers.as_deref().unwrap_or_default();
+    let taken: Vec<PeerTable> = taken_over_peers(&change.text, added, export_header.as_deref());
+    if !taken.is_empty() && matches!(change.peer_mode, PeerMode::File | PeerMode::RemovePeers) {
+        eprintln!(
+            "note: from now on, a file that lacks them removes these added peers, even with `--keep-peers` ({})",
+            describe_peers(&taken)
+        );
+    }
     if keep_peers {
         (change.text, change.kept_peers) =
             with_kept_peers(&change.file, &change.text, &active, added_peers.as_deref())?;
     }
-    let removed: Vec<PeerTable> =
-        removed_peers(&active, &change.text, added_peers.as_deref().unwrap_or_default());
+    let mut removed: Vec<PeerTable> = removed_peers(&active, &change.text, added);
+    if keep_peers {
+        // The added peers that are still lost are those whose names the file gives to other keys.
+        let replaced: Vec<PeerTable> = only_added(removed.clone(), Some(added));
+        if !replaced.is_empty() {
+            eprintln!("warning: the file replaces the keys of {}", describe_peers(&replaced));
+            removed.retain(|peer| !replaced.contains(peer));
+        }
+    }
     let may_keep: bool = !keep_peers
         && change.peer_mode == PeerMode::File
         && !only_added(removed.clone(), added_peers.as_deref()).is_empty();
     let help: Option<&str> = may_keep.then_some("`--keep-peers` keeps the peers that commands have added");
     let may_ask: bool = !change.dry_run && !change.allow_lockout && change.peer_mode != PeerMode::RemovePeers;
     let is_confirmed: bool = confirm_removal(&removed, help, may_ask)?;
-    if is_confirmed && change.peer_mode == PeerMode::File {
+    // The base revision is pinned below, so this cannot remove a peer that is added meanwhile.
+    if (is_confirmed || keep_peers) && change.peer_mode == PeerMode::File {
         change.peer_mode = PeerMode::RemovePeers;
     }
     if !is_confirmed && !keep_peers {
@@ -85,12 +103,22 @@ pub(super) async fn review_rollback(
 
 pub(super) async fn fetch_active_policy(client: &ControlClient) -> Result<ActivePolicy, CommandFailure> {
     match client.query(request::PolicyText, &PolicyTextQuery::default()).await {
-        Ok(PolicyText { revision, text, added_peers, .. }) => {
-            Ok(ActivePolicy { revision, text, added_peers })
+        Ok(PolicyText { revision, text, added_peers, export_header, .. }) => {
+            Ok(ActivePolicy { revision, text, added_peers, export_header })
         }
         Err(failure) if failure.exit_code == Exit::Degraded => Ok(ActivePolicy::default()),
         Err(failure) => Err(failure),
     }
+}
+
+/// Returns the `added` peers that count as from a file once `text` is applied. An export of the cluster that
+/// `active_header` names takes over none.
+fn taken_over_peers(text: &str, added: &[PublicKey], active_header: Option<&str>) -> Vec<PeerTable> {
+    let cluster: Option<&str> = origin_headers(active_header.unwrap_or_default()).next().map(|it| it.cluster);
+    if added.is_empty() || origin_headers(text).any(|it| Some(it.cluster) == cluster) {
+        return Vec::new();
+    }
+    only_added(peer_tables(text), Some(added))
 }
 
 /// Returns the peers that `text` lacks, and the `added` ones whose names it gives to other keys.
@@ -172,6 +200,31 @@ pub(super) fn with_kept_peers(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tidegate_policy::origin::ExportOrigin;
+
+    fn peer(name: &str, key: u8) -> String {
+        format!("[[wireguard.peer]]\nname = \"{name}\"\npublic_key = \"{}\"\n", PublicKey([key; 32]))
+    }
+
+    /// Fails if a file takes over an added peer unnoticed, or if an export of this cluster is said to.
+    #[test]
+    fn only_a_file_takes_over_added_peers() {
+        let header = |cluster| ExportOrigin { revision: 3, cluster }.to_string();
+        let taken = |start: &str| {
+            let text: String = format!("{start}\n{}{}", peer("ann", 1), peer("phone", 2));
+            taken_over_peers(&text, &[PublicKey([2; 32])], Some(&header("edge")))
+        };
+        assert_eq!(describe_peers(&taken("")), "1 WireGuard peer: phone");
+        assert_eq!((taken(&header("edge")).len(), taken(&header("other")).len()), (0, 1));
+    }
+
+    /// Fails if `--keep-peers` duplicates a peer to which the file gives a new key, or does not name it.
+    #[test]
+    fn file_replaces_a_peer_of_the_same_name() {
+        let (active, file, added) = (peer("bob", 1), peer("bob", 2), [PublicKey([1; 32])]);
+        assert_eq!(with_kept_peers("p", &file, &active, Some(&added)).unwrap(), (file.clone(), Vec::new()));
+        assert_eq!(removed_peers(&active, &file, &added), peer_tables(&active));
+    }
 
     /// Fails if peers that were read from one revision can be applied on top of another.
     #[test]

@@ -6,6 +6,8 @@ use crate::core::NodeCore;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use tidegate_policy::peer_records::with_founding_records;
+use tidegate_sync::cluster::PolicyLog;
 use tidegate_sync::cluster::{JoinToken, Role, TokenError};
 use tidegate_sync_net::cluster::{
     CreateOptions, JoinOptions, LocalClusterMember, MemberOpenError, RecoverError,
@@ -85,9 +87,9 @@ pub(crate) enum ClusterSetupError {
     },
     /// Contains a description of the lists and blocks.
     #[error(
-        "joining would discard this node's {0}; nothing was changed, and the token is still valid\n  help: to \
-         keep them, create the cluster on this node with `tidegate cluster init`, and join the other nodes to \
-         it. Or add them to the cluster first, and pass `--yes` (`discard_lists` in the API)"
+        "joining would discard this node's {0}; nothing was changed, and the token is still valid\n  help: if \
+         the cluster is new, create it on this node instead with `tidegate cluster init`, and join the other nodes to \
+         it. Otherwise, make sure that the cluster has these entries, and pass `--yes` (`discard_lists` in the API)"
     )]
     WouldDiscardLists(String),
     #[error("cannot keep a copy of this node's lists and blocks, so it has not joined: {0}")]
@@ -129,7 +131,12 @@ impl MemberStarter {
         if nat.is_some_and(|nat| nat.uses_interface_addresses()) {
             return Err(ClusterSetupError::InterfaceNatUnsupported);
         }
-        let policy = active_policy.map(|p| p.policy.source_text().clone());
+        let policy = active_policy.map(|p| {
+            let text = p.policy.source_text();
+            // Without records, the peers count as added by commands, so no deployment deletes them unasked.
+            let recorded = with_founding_records(text).filter(|it| it.len() <= PolicyLog::POLICY_BYTES_MAX);
+            recorded.map_or_else(|| text.clone(), Into::into)
+        });
         let CreateOrJoinParams { node_name, advertised_addresses, requested_by } = params;
         let options = CreateOptions {
             name,

@@ -2,7 +2,7 @@
 
 use crate::cluster::secrets::encrypt_policy_secrets_if_supported;
 use crate::control::http::error::ApiError;
-use crate::control::policy::peers::{active_records, refusal};
+use crate::control::policy::peers::{active_records, added_keys_of, after_restore, refusal};
 use crate::core::display::member_name;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -66,13 +66,19 @@ pub(super) fn prepare_policy_for_proposal(
 ) -> Result<Arc<str>, ApiError> {
     let active = state.policy.active_revision();
     let active_text = active.and_then(|revision| revision.text.as_ref());
-    let exported: Option<&str> = origin_headers(&text).find(|it| it.cluster == state.name).map(|origin| {
-        state.policy.get(origin.revision).and_then(|it| it.text.as_deref()).unwrap_or_default()
-    });
+    let exported_number: Option<u32> =
+        origin_headers(&text).find(|it| it.cluster == state.name).map(|origin| origin.revision);
+    let exported: Option<&str> = exported_number
+        .map(|number| state.policy.get(number).and_then(|it| it.text.as_deref()).unwrap_or_default());
+    let mut kept: Vec<PublicKey> = kept.to_vec();
+    kept.extend(exported_number.into_iter().flat_map(|it| run_blocking(|| added_keys_of(&state.policy, it))));
     let stored_records: Option<PeerRecords> = run_blocking(|| active_records(&state.policy));
     let old_records: PeerRecords = stored_records.clone().unwrap_or_default();
-    let change = PeerChange { text: &text, mode, kept, exported };
-    let records = run_blocking(|| old_records.after(active_text.map_or("", |text| &**text), change));
+    let change = PeerChange { text: &text, mode, kept: &kept, exported };
+    let records = run_blocking(|| -> Result<PeerRecords, PeerRefusal> {
+        let records: PeerRecords = old_records.after(active_text.map_or("", |text| &**text), change)?;
+        Ok(if mode == PeerMode::Restore { after_restore(&state.policy, records, &text) } else { records })
+    });
     // The preshared key of a revoked peer is missing too, but that error would mislead.
     if let Err(reason @ PeerRefusal::Revoked(_)) = &records {
         return Err(refusal(file, reason));

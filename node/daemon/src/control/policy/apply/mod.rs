@@ -8,7 +8,7 @@ mod lockout_check;
 mod virtual_mac_check;
 
 use super::dry_run::compute_policy_effect;
-use super::peers::{active_records, omit_revoked, records_of};
+use super::peers::{active_records, omit_revoked, updated_records_of};
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
 use crate::cluster::confirmation::members_behind;
 use crate::cluster::report::confirm_time_left_s;
@@ -411,7 +411,7 @@ fn keep_revocations(
     if omission.is_none() && active.has_same_revocations(&PeerRecords::read(text).unwrap_or_default()) {
         return (None, None);
     }
-    let records: PeerRecords = records_of(log, revision).unwrap_or_default().with_revocations_of(&active);
+    let records: PeerRecords = updated_records_of(log, revision).with_revocations_of(&active);
     (Some(records.matched_to(&rest).append_to(&rest).into()), omission)
 }
 
