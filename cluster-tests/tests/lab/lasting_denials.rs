@@ -8,6 +8,8 @@ use tidegate_lab::sys::StopFlag;
 use crate::common::cluster::{apply_policy_with_retry, has_condition, probe_forwarding, start_cluster};
 use crate::common::lists::policy_with_list;
 use crate::common::{start_lab, wait_until};
+use crate::node_access::{from_inside, from_outside, start_listeners, wait_access};
+use crate::services::{SSH_PORT, WEB_PORT, policy_with_services};
 
 fn denying_policy() -> String {
     DEFAULT_POLICY.replace("action = \"permit\"", "action = \"deny\"")
@@ -51,7 +53,9 @@ fn restart_does_not_confirm_a_trial() {
 /// Fails if a member that has lost its state enforces its policy file, or cannot be made standalone as it advises.
 #[lab_test]
 fn former_member_ignores_its_policy_file() {
-    let lab = start_cluster("former", 2, false, |_| ());
+    let first_policy = policy_with_services(r#"["ping"]"#, r#"["any"]"#);
+    let lab = start_cluster("former", 2, false, |spec| spec.policy = Some(first_policy));
+    let _listeners = start_listeners(&lab.node());
     apply_policy_with_retry(lab.member(1), &denying_policy());
     let (node, marker) = (lab.member(1), lab.member(1).plan().config_path.with_added_extension("member"));
     lab.member(2).kill().unwrap();
@@ -65,6 +69,8 @@ fn former_member_ignores_its_policy_file() {
         assert!(format!("{}{}", output.stdout, output.stderr).contains("node.toml.member"), "{output:?}");
     }
     assert!(!probe_forwarding(&lab, 1));
+    let closed = [from_outside(&lab, 1, SSH_PORT), from_inside(&lab, 1, WEB_PORT)].concat();
+    wait_access("without its state", &from_inside(&lab, 1, SSH_PORT), &closed);
 
     fs::remove_file(marker).unwrap();
     crash_and_restart(node);

@@ -23,13 +23,21 @@ impl KnownProviders {
 
 impl RouteSnapshot {
     /// Returns true if the replies with `key` take a specific route whose next hops, of any metric, all lead into other
-    /// zones than `zone`, through tunnels or interfaces that are no uplinks.
+    /// zones than `zone`, through tunnels or interfaces that are no uplinks. If `replies_return`, they can take the
+    /// flow's ingress interface instead, so a line that is down proves nothing: its clients may be falling back.
     #[inline]
-    pub fn is_inside_other_zone(&self, key: &RouteKey, zone: ZoneId, providers: &KnownProviders) -> bool {
+    pub fn is_inside_other_zone(
+        &self,
+        key: &RouteKey,
+        zone: ZoneId,
+        providers: &KnownProviders,
+        replies_return: bool,
+    ) -> bool {
         let Ok(hops) = self.offered_hops(key) else { return false };
         let is_foreign = |hop: &NextHop| {
             hop.port.is_some_and(|port| {
                 self.host_zone_by_port_id(port, key.dst).is_some_and(|it| it != zone)
+                    && (!replies_return || self.usable_port(hop).is_some())
                     && !self.leads_to_provider(port, hop.gateway, key.dst, providers)
             })
         };

@@ -200,18 +200,23 @@ impl FlowDecider<'_> {
         flow: &PermittedFlow,
     ) -> bool {
         let source: Addr = ctx.packet.tuple.src;
-        let is_virtual = || self.nat.virtual_addresses.is_virtual_address(source);
+        let is_translated: bool = ctx.is_dnat_or_prefix_translated();
+        // A host that connects to the public address of one uplink may leave through another, and return translated.
+        let may_have_returned = || is_translated && state.nat.is_snat_address(&state.routes, source);
+        let is_own = || {
+            (self.nat.virtual_addresses.is_virtual_address(source) || state.routes.is_local_address(source))
+                && !may_have_returned()
+        };
         match policy.reverse_path(ctx.zone) {
             ReversePath::Off => false,
             // The route to a virtual address leads into its zone, so the strict check has passed it.
-            ReversePath::Strict => is_virtual(),
+            ReversePath::Strict => is_own(),
             // A pinhole admits only the host of a running connection, from that connection's zone.
             ReversePath::Narrow if flow.decision.skips_tcp_checks || flow.pinhole_match.is_some() => false,
             ReversePath::Narrow => {
                 let reply = ctx.reply_route_key(Some(flow.hop.port));
-                state.routes.is_inside_other_zone(&reply, ctx.zone, &state.known_providers)
-                    || state.routes.is_local_address(source)
-                    || is_virtual()
+                state.routes.is_inside_other_zone(&reply, ctx.zone, &state.known_providers, is_translated)
+                    || is_own()
             }
         }
     }

@@ -106,7 +106,7 @@ fn from_tunnel(mut frame: Vec<u8>) -> Vec<u8> {
 fn tunnel_traffic_has_own_syn_check_and_mss() {
     // Fails if `tcp.syn_check_in_tunnel` or `mss.tunnel` applies to all packets or to none (J7, J8).
     let rule = "[[rule]]\nname = \"t\"\nfrom = \"tunnel\"\nto = \"inside\"\nsource = \"any\"\ndestination = \"any\"\n\
-                application = \"any\"\naction = \"permit\"\n[[zone]]\nname = \"tunnel\"\n";
+                application = \"any\"\naction = \"permit\"\n[[zone]]\nname = \"tunnel\"\nreverse_path = false\n";
     let mss = "[mss]\nall_tcp = 1400\ntunnel = 1100\n";
     let mut lab = EngineLab::new(&format!("{POLICY}\n{rule}{mss}[tcp]\nsyn_check_in_tunnel = false\n"), 100);
     let midstream = tcp(true, 4001, 80, ACK, 1, 1, 0);

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::names::NameRegistry;
-use tidegate_dataplane::route::{NextHop, PortId, RouteKey, RouteResolution, RouteSnapshot};
+use tidegate_dataplane::route::{NextHop, PortId, RouteKey, RouteResolution, RouteSnapshot, TUNNEL_PORT};
 use tidegate_rules::Policy;
 
 /// `received` is the flow as it arrived on `ingress`, and `real` has the server's address after translation.
@@ -33,7 +33,11 @@ pub(crate) fn describe_source_route(
         return format!("{source} has no usable route");
     };
     let describe_hop = |hop: &NextHop| {
-        let gateway: String = hop.gateway.map(|it| format!("via {it} ")).unwrap_or_default();
+        let gateway: String = hop
+            .gateway
+            .filter(|_| hop.port != Some(TUNNEL_PORT))
+            .map(|it| format!("via {it} "))
+            .unwrap_or_default();
         let Some(port) = hop.port.and_then(|id| routes.port(id)) else {
             return format!("{gateway}on an interface that is not a port");
         };

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use tidegate_config::PortConfig;
+use tidegate_api::files::read_utf8;
+use tidegate_config::policy::check_committed_policy;
+use tidegate_config::{Config, PortConfig};
 use tidegate_netlink::KernelLink;
 use tidegate_rules::{NodePorts, ServiceList};
 
@@ -125,6 +127,23 @@ impl PortMemory {
 
     pub(super) fn record_mut(&mut self, port: &PortConfig) -> &mut PortRecord {
         self.ports.entry(port.name.clone()).or_default()
+    }
+
+    /// Takes the missing lists from the policy file of a member that has lost its state, because the list for new ports
+    /// would open SSH everywhere. The file is probably outdated, so it may not open a port completely.
+    pub(super) fn recover_from_policy_file(&mut self, config: &Config) {
+        let is_needed: bool = self.ports.values().any(|record| record.services.is_none());
+        let Some(path) = config.policy.as_ref().filter(|_| is_needed) else { return };
+        let Ok(text) = read_utf8(path, tidegate_policy::FILE_BYTES_MAX) else { return };
+        let Some(file) = check_committed_policy("", &text).1 else { return };
+        for port in &config.ports {
+            let zone = file.zones.iter().find(|zone| *zone.name == *port.zone);
+            let list =
+                zone.and_then(|it| Some(ServiceList::resolve(&file, it.permitted_host_services.as_ref()?)));
+            let record = self.record_mut(port);
+            record.services =
+                record.services.take().or(list.filter(|it| !it.permits_everything()).map(Arc::new));
+        }
     }
 
     /// Records the lists of a confirmed policy.

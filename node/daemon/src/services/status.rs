@@ -35,7 +35,10 @@ pub(crate) struct ZoneServicesStatus {
 
 impl ZoneServicesStatus {
     pub(crate) fn load(config: &Config, is_first_start: bool) -> ZoneServicesStatus {
-        let memory = PortMemory::load(&port_memory_file(config), &config.ports, is_first_start);
+        let mut memory = PortMemory::load(&port_memory_file(config), &config.ports, is_first_start);
+        if config.member_marker_path().exists() {
+            memory.recover_from_policy_file(config);
+        }
         ZoneServicesStatus { memory: Mutex::new(memory), ..ZoneServicesStatus::default() }
     }
 

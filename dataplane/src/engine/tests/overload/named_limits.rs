@@ -49,7 +49,7 @@ fn destination_limit_counts_real_address() {
 fn sources_are_counted_per_zone() {
     // Fails if SYNs from outside with an inside host's address use up that host's limit.
     for policy in three_per_source_policies() {
-        let mut lab = overload_lab(&policy, 1000);
+        let mut lab = overload_lab(&add_keys(&policy, "outside", "reverse_path = false"), 1000);
         let verdicts = [0, 1, 2, 3].map(|n| {
             lab.verdict(OUT, frame_arriving_on(OUT, &http_flow(OFFICE_HOST, WEB_SERVER, n), SYN, 1000, 0))
         });

@@ -85,3 +85,26 @@ fn own_address_is_forged_unless_the_rule_is_unchecked() {
         }
     }
 }
+
+// A LAN host has connected to the public address of a modem at provider B, through provider A.
+#[test]
+fn own_translated_flow_may_return_to_a_port_forward() {
+    let mut site = Site::standalone(TwoZones, &format!("{PORT_FORWARD}{GROUP_NAT}"));
+    site.set_routes(&[ProviderA], &[ProviderB]);
+    let returned = Tuple { src: ip(PUBLIC_A[V4]), ..inbound(V4, proto::TCP, PUBLIC_B, 4000) };
+    assert_eq!(site.try_start(ProviderB, returned).err(), None);
+    assert_eq!(site.try_start(ProviderB, to_host(PUBLIC_A, V4, 4001)).err(), Some(DropReason::ReversePath));
+}
+
+#[test]
+fn client_may_fall_back_from_a_private_line_that_is_down() {
+    for (down_port, refusal) in [(None, Some(DropReason::ReversePath)), (Some(WAN1), None)] {
+        let mut site = Site::standalone(TwoZones, PORT_FORWARD);
+        site.down_port = down_port;
+        site.install_snapshot(1, |builder| {
+            network::add_default_routes(builder, &[ProviderB], &[]);
+            route_to(builder, REMOTE, V4, &[ProviderA]);
+        });
+        assert_eq!(site.try_start(ProviderB, inbound(V4, proto::TCP, PUBLIC_B, 4000)).err(), refusal);
+    }
+}

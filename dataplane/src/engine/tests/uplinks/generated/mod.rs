@@ -105,7 +105,7 @@ fn assert_forged_sources_are_refused(office: &mut Office, features: &Features) {
     let family = features.scenario.2;
     let is_checked = features.reverse_path != Some(false);
     for source in [DMZ_HOST, BRANCH].into_iter().chain(is_checked.then_some(ROUTED_HOST)) {
-        let forged = Tuple { src: ip(source[family]), ..inbound(family, features.protocol, PUBLIC_B, 5000) };
+        let forged = Tuple { src: ip(source[family]), ..inbound(family, proto::TCP, PUBLIC_B, 5000) };
         assert_eq!(office.send(At(ProviderB), forged, OPENING[0]), Err(DropReason::ReversePath));
     }
     // These flows are not translated on arrival.

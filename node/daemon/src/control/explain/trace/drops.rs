@@ -51,7 +51,8 @@ impl FlowTracer<'_> {
                     describe_source_route(self.routes, self.names, Some(self.policy), tuples, ingress);
                 let setting: &str = match self.policy.reverse_path(trace.zones[0]) {
                     ReversePath::Strict => ", which has `reverse_path = true`",
-                    ReversePath::Narrow | ReversePath::Off => "",
+                    ReversePath::Narrow => ", which lacks `reverse_path = false`",
+                    ReversePath::Off => "",
                 };
                 (
                     "reverse_path",
