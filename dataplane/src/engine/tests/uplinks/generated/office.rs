@@ -174,6 +174,8 @@ impl Office {
             (Verdict::Consumed, _) => {}
             (other, _) => return Err(drop_reason(other)),
         }
+        let forged = |lab: &EngineLab| lab.engine.shard_state.counters().drops.get(DropReason::ReversePath);
+        let forged_before = forged(self.site.cluster.node(node));
         for _ in 0..30 {
             self.replicate();
             self.site.cluster.nodes.iter_mut().for_each(|lab| lab.wait_ms(10));
@@ -182,7 +184,10 @@ impl Office {
                 return Ok(released);
             }
         }
-        panic!("node {node} has held a packet, and then dropped it");
+        // A forged datagram can look like a reply whose session is on its way, so it waits before it is refused.
+        let is_forged = forged(self.site.cluster.node(node)) > forged_before;
+        assert!(is_forged, "node {node} has held a packet, and then dropped it");
+        Err(DropReason::ReversePath)
     }
 }
 
