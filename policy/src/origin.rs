@@ -4,7 +4,6 @@
 //! detect that the file is based on an older revision. The header is not part of the policy that the cluster
 //! commits.
 
-use crate::peer_records::without_peer_records;
 use std::borrow::Cow;
 use std::fmt;
 
@@ -38,14 +37,6 @@ pub fn without_origin_headers(text: &str) -> Cow<'_, str> {
     }
     let body: &str = &text[leading_comments(text).map(str::len).sum()..];
     leading_comments(text).filter(|line| parse_header(line).is_none()).chain([body]).collect()
-}
-
-/// Returns `text` without the comments that Tidegate writes: the origin headers and the peer records.
-pub fn without_reserved_comments(text: &str) -> Cow<'_, str> {
-    match without_origin_headers(text) {
-        Cow::Borrowed(text) => without_peer_records(text),
-        Cow::Owned(text) => Cow::Owned(without_peer_records(&text).into_owned()),
-    }
 }
 
 /// Returns the comments and blank lines before the first key or table, with their line endings.

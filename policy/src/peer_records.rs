@@ -5,7 +5,7 @@
 //! every text that it receives or shows. They list the peers from files rather than the added ones, so a peer that
 //! an older release has added counts as added.
 
-use crate::origin::origin_headers;
+use crate::origin::{origin_headers, without_origin_headers};
 use crate::peer_range::wireguard_peer_ranges;
 use crate::peer_tables::{PeerTable, peer_tables};
 use schemars::JsonSchema;
@@ -236,6 +236,14 @@ fn keys_of(peers: &[PeerTable]) -> BTreeSet<PublicKey> {
 fn names_with_key(peers: &[PeerTable], is_wanted: impl Fn(&PublicKey) -> bool) -> Vec<String> {
     let wanted = peers.iter().filter(|peer| peer.key().is_some_and(|key| is_wanted(&key)));
     wanted.map(|peer| peer.name.clone()).collect()
+}
+
+/// Returns `text` without the comments that Tidegate writes: the origin headers and the peer records.
+pub fn without_reserved_comments(text: &str) -> Cow<'_, str> {
+    match without_origin_headers(text) {
+        Cow::Borrowed(text) => without_peer_records(text),
+        Cow::Owned(text) => Cow::Owned(without_peer_records(&text).into_owned()),
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::policy::ActivePolicy;
 use std::borrow::Cow;
 use std::sync::Arc;
 use tidegate_api::{PolicyBackup, SavedBlock};
-use tidegate_policy::origin::without_reserved_comments;
+use tidegate_policy::peer_records::without_reserved_comments;
 use tidegate_policy::secrets::unseal;
 use tidegate_sync::cluster::lists::AddressLists;
 use tidegate_sync_net::blocking::run_blocking;

@@ -35,7 +35,8 @@ use tidegate_api::{
 };
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_config::policy::check_committed_policy;
-use tidegate_policy::origin::{ExportOrigin, without_reserved_comments};
+use tidegate_policy::origin::ExportOrigin;
+use tidegate_policy::peer_records::without_reserved_comments;
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{Action, KeepSessions, PolicyFile, Rule, RuleLimit, RuleTiming, ScheduleTime};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};

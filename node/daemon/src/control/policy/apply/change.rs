@@ -10,8 +10,10 @@ use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_config::policy::{diff, fill_in_secret_placeholders};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::lost_update::{LaterRevision, reverts_later_change};
-use tidegate_policy::origin::{ExportOrigin, origin_headers, without_reserved_comments};
-use tidegate_policy::peer_records::{PeerChange, PeerMode, PeerRecords, PeerRefusal};
+use tidegate_policy::origin::{ExportOrigin, origin_headers};
+use tidegate_policy::peer_records::{
+    PeerChange, PeerMode, PeerRecords, PeerRefusal, without_reserved_comments,
+};
 use tidegate_policy::secrets::redact;
 use tidegate_rules::PublicKey;
 use tidegate_sync::cluster::{

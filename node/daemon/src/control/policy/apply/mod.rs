@@ -34,8 +34,7 @@ use tidegate_api::{
 };
 use tidegate_config::policy::{CheckedPolicy, check_at_current_time, check_stored_policy, diff};
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
-use tidegate_policy::origin::without_reserved_comments;
-use tidegate_policy::peer_records::{PeerMode, PeerRecords};
+use tidegate_policy::peer_records::{PeerMode, PeerRecords, without_reserved_comments};
 use tidegate_policy::restore::INTERIM_POLICY_HEADER;
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{KeyRequiringClusterFormat, LocalConnection, PolicyFile};
