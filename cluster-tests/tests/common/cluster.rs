@@ -128,7 +128,9 @@ pub fn wait_leader(lab: &TestLab) -> u32 {
 
 /// Waits until the node enforces the policy `text`.
 pub fn wait_enforced(member: LabMember<'_>, text: &str) {
-    let expected_sha256 = sha256(text);
+    // The stored text also records which WireGuard peers came from the file.
+    let stored = tidegate_policy::peer_records::with_founding_records(text);
+    let expected_sha256 = sha256(stored.as_deref().unwrap_or(text));
     wait_for(&format!("{} enforces the policy", member.name()), || {
         (cluster_view(member).ok()?["policy"]["enforced_sha256"] == expected_sha256.as_str()).then_some(())
     });
