@@ -123,6 +123,7 @@ mod both_hooks {
     mod asymmetric_routing;
     mod nat64;
     mod path_mtu;
+    mod public_port_user;
 }
 
 mod lab_itself {

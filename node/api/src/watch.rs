@@ -89,6 +89,9 @@ pub struct FlowRecord {
     /// Source port, or the identifier of an ICMP query.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_port: Option<u16>,
+    /// The MAC address that sent the first packet. Only a new session or a denied flow has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_mac: Option<String>,
     pub destination: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<u16>,

@@ -319,7 +319,7 @@ impl Forwarder {
         );
         self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
         state.tracker().track_packet(slot, Direction::Original, ctx, now);
-        state.reporter().report_session_created(slot);
+        state.report_session_created(slot, Some((ctx.ingress_port, frame.data())));
         Ok(ports)
     }
 

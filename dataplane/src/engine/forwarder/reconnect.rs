@@ -70,7 +70,7 @@ impl Forwarder {
                 now,
             );
         }
-        state.reporter().report_session_created(slot);
+        state.report_session_created(slot, None);
         Some(slot)
     }
 }

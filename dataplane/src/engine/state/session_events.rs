@@ -5,12 +5,12 @@
 //! rule has `log = true`. Otherwise the packet path only tests a flag. Replicas that are inserted, updated or
 //! deleted at a peer's request normally produce no event.
 
-use crate::addr::Tuple;
+use crate::addr::{Mac, Tuple};
 use crate::engine::state::borrowers::Reporter;
 use crate::engine::state::events::{EVENT_QUEUE_CAPACITY, RESERVED_NON_SESSION_EVENTS};
 use crate::engine::{EngineEvent, ShardState};
 use crate::names::{AppId, RuleId, ZoneId};
-use crate::route::PortId;
+use crate::route::{PortId, TUNNEL_PORT};
 use crate::session::record::{SessionId, cold_flag};
 use crate::session::replica::NatEndpoints;
 use crate::session::{Direction, EndReason, State};
@@ -43,6 +43,8 @@ pub struct SessionEvent {
     pub id: SessionId,
     /// Tuple of the original direction.
     pub tuple: Tuple,
+    /// The sender of the first packet, if it is known. Only a creation has it.
+    pub source_mac: Option<Mac>,
     /// Addresses and ports after NAT, if the session is translated.
     pub nat_endpoints: Option<NatEndpoints>,
     /// Ingress zone, per direction.
@@ -72,15 +74,6 @@ pub struct SessionEvent {
 }
 
 impl Reporter<'_> {
-    /// Emits the creation event if the session is watched or logged. Call this after counting the first
-    /// packet.
-    #[inline]
-    pub(in crate::engine) fn report_session_created(&mut self, slot: SlotId) {
-        if self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot) {
-            self.emit_session_event(slot, SessionEventKind::Created, false);
-        }
-    }
-
     /// Emits a state change event if a watcher is attached and the session's state differs from
     /// `previous_state`.
     #[inline]
@@ -90,6 +83,7 @@ impl Reporter<'_> {
                 slot,
                 SessionEventKind::StateChanged { from: State::from_u8(previous_state) },
                 false,
+                None,
             );
         }
     }
@@ -102,7 +96,7 @@ impl Reporter<'_> {
         if (self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot))
             && !super::dummy_sessions::is_dummy(self.sessions.hot(slot))
         {
-            self.emit_session_event(slot, SessionEventKind::Ended(reason), is_displaced);
+            self.emit_session_event(slot, SessionEventKind::Ended(reason), is_displaced, None);
         }
     }
 
@@ -118,7 +112,13 @@ impl Reporter<'_> {
         segments_seen_ms.into_iter().filter(|seen_ms| *seen_ms != 0).map(ms_since).fold(idle_ms, u64::min)
     }
 
-    fn emit_session_event(&mut self, slot: SlotId, kind: SessionEventKind, is_displaced: bool) {
+    fn emit_session_event(
+        &mut self,
+        slot: SlotId,
+        kind: SessionEventKind,
+        is_displaced: bool,
+        source_mac: Option<Mac>,
+    ) {
         let (hot, cold, now) = (self.sessions.hot(slot), self.sessions.cold_lines(slot), self.clock);
         let [_, reply_ingress] = self.sessions.ingress_ports(slot);
         // Use only the cached egress. An event never triggers a route lookup.
@@ -131,6 +131,7 @@ impl Reporter<'_> {
             is_rule_logging_enabled: self.sessions.is_rule_logging_enabled(slot),
             id: cold.id(),
             tuple: self.sessions.original_tuple(slot),
+            source_mac,
             nat_endpoints: self
                 .nat
                 .nat_tuple(self.sessions, slot)
@@ -171,6 +172,30 @@ impl Reporter<'_> {
 }
 
 impl ShardState {
+    /// Emits the creation event if the session is watched or logged. Call this after counting the first
+    /// packet, and before rewriting it. `first_frame` is `None` if that packet is no longer at hand.
+    #[inline]
+    pub(in crate::engine) fn report_session_created(
+        &mut self,
+        slot: SlotId,
+        first_frame: Option<(PortId, &[u8])>,
+    ) {
+        if self.events.has_session_watcher || self.sessions.is_rule_logging_enabled(slot) {
+            let source_mac = first_frame.and_then(|(port, frame)| self.sender_mac(port, frame));
+            self.reporter().emit_session_event(slot, SessionEventKind::Created, false, source_mac);
+        }
+    }
+
+    /// Returns the frame's source address, unless the frame came from a tunnel or was relayed by another node.
+    pub(in crate::engine) fn sender_mac(&self, port: PortId, frame: &[u8]) -> Option<Mac> {
+        let mac: Mac = Mac(frame.get(6..12)?.try_into().ok()?);
+        let mut peer_addresses = self.peer_access.ports_by_address.keys();
+        let is_sender: bool = port != TUNNEL_PORT
+            && mac != Mac::default()
+            && !peer_addresses.any(|address| self.routes.neighbour_mac(port, *address) == Some(mac));
+        is_sender.then_some(mac)
+    }
+
     /// Enables or disables events for all sessions, in addition to those whose rule logs them.
     pub fn set_has_session_watcher(&mut self, watched: bool) {
         self.events.has_session_watcher = watched;

@@ -281,3 +281,32 @@ fn end_event_after_takeover_has_reported_time() {
     let (_, active_ms) = state_and_active_ms_at_timeout(cluster.node(2));
     assert!(active_ms < 1_500, "{active_ms}");
 }
+
+#[test]
+fn new_and_refused_flows_name_their_sender() {
+    // Fails if the address is missing, is read after the rewrite, or is that of a node that relayed the packet.
+    let mut lab = EngineLab::new(&format!("{POLICY}\n[log]\ndefault_deny = true"), 1000);
+    lab.engine.shard_state.set_has_session_watcher(true);
+    let senders = |lab: &mut EngineLab| -> Vec<Option<Mac>> {
+        let sender = |event| match event {
+            EngineEvent::Session(event) => Some(event.source_mac),
+            EngineEvent::Refused(flow) => Some(flow.source_mac),
+            _ => None,
+        };
+        take_events(lab).into_iter().filter_map(sender).collect()
+    };
+    // The neighbour table does not know this device.
+    let (device, mut frame) = (Mac([2, 0, 0, 0, 0xaa, 1]), udp(true, 4000, 53, 10));
+    frame[6..12].copy_from_slice(&device.0);
+    assert_eq!(lab.verdict(OUT, frame), Verdict::Transmit(IN));
+    lab.verdict(IN, udp(false, 4001, 53, 10));
+    lab.engine.shard_state.clear_sessions_without_resets(0, u32::MAX, &SessionFilter::default(), lab.now);
+    assert_eq!(senders(&mut lab), [Some(device), Some(SERVER_MAC), None]);
+
+    lab.engine.shard_state.set_peer_access(crate::engine::PeerAccess {
+        ports_by_address: [(ip(CLIENT), Default::default())].into(),
+        ..Default::default()
+    });
+    assert_eq!(lab.verdict(OUT, udp(true, 4002, 53, 10)), Verdict::Transmit(IN));
+    assert_eq!(senders(&mut lab), [None]);
+}

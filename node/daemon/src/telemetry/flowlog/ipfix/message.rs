@@ -7,7 +7,7 @@
 use super::super::record::WallClockConverter;
 use std::net::IpAddr;
 use std::time::UNIX_EPOCH;
-use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Tuple, is_icmp_query_port};
+use tidegate_dataplane::addr::{Addr, ICMP_ECHO_PSEUDO_PORT, Mac, Tuple, is_icmp_query_port};
 use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
 use tidegate_dataplane::route::PortId;
 use tidegate_dataplane::session::record::SessionId;
@@ -34,13 +34,12 @@ enum FlowEventKind {
 /// An exported event: the end of a session, the creation of a NAT session, or a refused packet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ExportedFlow {
-    /// Whether the policy requests logging for this flow.
-    pub(super) policy_requests_log: bool,
     kind: FlowEventKind,
     id: u64,
     /// The tuple at ingress. `nat_tuple` is the tuple after NAT, if any.
     tuple: Tuple,
     nat_tuple: Option<Tuple>,
+    source_mac: Option<Mac>,
     ingress_and_egress_interfaces: [Option<PortId>; 2],
     /// The times of the flow's first and last packet.
     time_range_unix_ms: [u64; 2],
@@ -72,11 +71,11 @@ impl ExportedFlow {
                 };
                 let at_ms = to_unix_ms(e.occurred_at);
                 Some(ExportedFlow {
-                    policy_requests_log: e.is_rule_logging_enabled,
                     kind,
                     id: flow_id(e.id),
                     tuple: e.tuple,
                     nat_tuple: e.nat_endpoints.map(|endpoints| endpoints.tuple(e.tuple.protocol)),
+                    source_mac: e.source_mac,
                     ingress_and_egress_interfaces: e.ingress_and_egress_ports,
                     time_range_unix_ms: [e.created_at, e.last_packet_at]
                         .map(|at| at_ms.saturating_sub(e.occurred_at.ms_since(at))),
@@ -88,11 +87,11 @@ impl ExportedFlow {
             EngineEvent::Refused(e) => {
                 let at_ms: u64 = to_unix_ms(e.refused_at);
                 Some(ExportedFlow {
-                    policy_requests_log: true,
                     kind: FlowEventKind::Refused,
                     id: 0,
                     tuple: e.tuple,
                     nat_tuple: None,
+                    source_mac: e.source_mac,
                     ingress_and_egress_interfaces: e.ingress_and_egress_ports,
                     time_range_unix_ms: [at_ms; 2],
                     event_unix_ms: at_ms,
@@ -152,6 +151,7 @@ enum InformationElement {
     EgressInterface = 14,
     SourceIpv6Address = 27,
     DestinationIpv6Address = 28,
+    SourceMacAddress = 56,
     FlowEndReason = 136,
     FlowId = 148,
     FlowStartMilliseconds = 152,
@@ -201,10 +201,12 @@ const NAT_TO_IPV6_FIELDS: &[FieldSpecifier] = &[
 /// nfdump dates every record by this field.
 const TIME_FIELDS: &[FieldSpecifier] = &[(ObservationTimeMilliseconds, 8)];
 const EVENT_FIELDS: &[FieldSpecifier] = &[(FirewallEvent, 1)];
+const MAC_FIELDS: &[FieldSpecifier] = &[(SourceMacAddress, 6)];
 
 /// The templates, with IDs from 256: three for the original direction, then three for replies, then the two of
-/// NAT64. Reply templates have no event fields, so that each event is reported only once.
-const TEMPLATES: [&[&[FieldSpecifier]]; 8] = [
+/// NAT64, then the four original directions with a MAC address. Reply templates have no event fields, so that each
+/// event is reported only once. A template never changes, because a collector keeps it through an upgrade.
+const TEMPLATES: [&[&[FieldSpecifier]]; 12] = [
     &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS, EVENT_FIELDS],
     &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS, EVENT_FIELDS],
     &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
@@ -213,6 +215,10 @@ const TEMPLATES: [&[&[FieldSpecifier]]; 8] = [
     &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS],
     &[COMMON_FIELDS, IPV6_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)]],
     &[COMMON_FIELDS, IPV4_FIELDS, NAT_TO_IPV6_FIELDS, TIME_FIELDS],
+    &[COMMON_FIELDS, IPV4_FIELDS, TIME_FIELDS, EVENT_FIELDS, MAC_FIELDS],
+    &[COMMON_FIELDS, IPV6_FIELDS, TIME_FIELDS, EVENT_FIELDS, MAC_FIELDS],
+    &[COMMON_FIELDS, IPV4_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)], MAC_FIELDS],
+    &[COMMON_FIELDS, IPV6_FIELDS, NAT_FIELDS, TIME_FIELDS, EVENT_FIELDS, &[(NatEvent, 1)], MAC_FIELDS],
 ];
 const FIRST_TEMPLATE_ID: u16 = 256;
 
@@ -256,13 +262,14 @@ impl IpfixMessageEncoder {
         while let Some(flow) =
             flows.get(count).filter(|_| message.bytes.len() + BYTES_PER_FLOW_MAX <= MESSAGE_BYTES_MAX)
         {
-            let [original_template, reply_template]: [usize; 2] =
+            let [plain_template, mac_template, reply_template]: [usize; 3] =
                 match (flow.tuple.src.is_v4(), flow.nat_tuple) {
-                    (true, None) => [0, 3],
-                    (false, None) => [1, 4],
-                    (true, Some(_)) => [2, 5],
-                    (false, Some(_)) => [6, 7],
+                    (true, None) => [0, 8, 3],
+                    (false, None) => [1, 9, 4],
+                    (true, Some(_)) => [2, 10, 5],
+                    (false, Some(_)) => [6, 11, 7],
                 };
+            let original_template = if flow.source_mac.is_some() { mac_template } else { plain_template };
             let reply_record =
                 (flow.packets_by_direction[1] > 0).then(|| (reply_template, flow.reply_direction_flow()));
             for (template, flow) in [(original_template, *flow)].into_iter().chain(reply_record) {
@@ -340,6 +347,9 @@ fn element_value(
         (PostNaptDestinationTransportPort, _) => exported_transport_ports(&post_nat)[1].into(),
         (IngressInterface, _) => interface(flow.ingress_and_egress_interfaces[0]),
         (EgressInterface, _) => interface(flow.ingress_and_egress_interfaces[1]),
+        (SourceMacAddress, _) => {
+            flow.source_mac.unwrap_or_default().0.into_iter().fold(0, |sum, byte| sum << 8 | u128::from(byte))
+        }
         (FlowId, _) => flow.id.into(),
         (FlowStartMilliseconds, _) => flow.time_range_unix_ms[0].into(),
         (FlowEndMilliseconds, _) => flow.time_range_unix_ms[1].into(),
