@@ -282,13 +282,14 @@ fn parse_document(
         schedules,
         applications,
         rules,
-        key_needing_newest_format: r.key_requiring_newest_format.take(),
+        key_needing_newest_format: None,
         text: text.into(),
         network_references: port_references::find_network_references(document, &r.line_starts),
         auth_target_address_set_indices,
         shadowed_rules: BTreeMap::new(),
     };
     file.virtual_services = Arc::new(virtual_services::parse_virtual_services(&root, &objects, &file, r));
+    file.key_needing_newest_format = r.key_requiring_newest_format.take();
     replication::check_replication(&root, &file, r);
     aging::check_aging(&root, &file, r);
     services::check_source_prefix_limit(&file, r);

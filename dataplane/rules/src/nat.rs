@@ -279,8 +279,9 @@ impl NatRules {
     }
 
     /// Translates the destination of a new IPv4 flow from zone `from`. Static NAT applies first, whatever the
-    /// zone, and then the first matching destination NAT rule. Returns `None` if no rule matches or the rule
-    /// exempts the flow. `is_interface_address` is true if the destination is an interface address.
+    /// zone, and then the first matching destination NAT rule. Returns `None` if no rule matches, the rule
+    /// exempts the flow, or the flow is for a virtual service. `is_interface_address` is true if the destination
+    /// is an interface address.
     pub fn translate_destination(
         &self,
         from: ZoneId,
@@ -304,6 +305,9 @@ impl NatRules {
                 && nat.matches_public_address(tuple.dst, is_interface_address)
                 && nat.source_ranges.as_ref().is_none_or(|ranges| ranges_contain(ranges, tuple.src))
         })?;
+        if self.virtual_services.contains_key(&crate::ServiceEndpoint::destination_of(tuple)) {
+            return None;
+        }
         let dst_port = tuple.dst_port.wrapping_add(nat.dst_port_offset);
         let tuple = Tuple { dst: nat.server_address?, dst_port, ..*tuple };
         Some(TranslatedDestination { tuple, may_be_snat_endpoint: nat.ports.is_empty() })

@@ -6,6 +6,7 @@ use crate::parse::objects::{IndexByName, open_named_tables};
 use crate::parse::rules::PolicyObjects;
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
+use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -56,6 +57,11 @@ pub(crate) fn parse_virtual_services(
                         "give one of them another address or port".to_owned(),
                     );
                     continue 'tables;
+                }
+                if let Some(redirect) = forwards_of(endpoint, file).next() {
+                    r.require_cluster_format(13, section.header_offset, || {
+                        format!("{} beside destination_nat `{}`", section.diagnostic_label, redirect.name)
+                    });
                 }
                 let (name, interface) = (name.clone().unwrap_or_default(), interface.clone());
                 services.insert(
@@ -132,10 +138,8 @@ fn parse_ports(
 }
 
 /// Names the table that would lose its traffic to a service at `endpoint`.
-fn other_user(
-    ServiceEndpoint { address, protocol, port }: ServiceEndpoint,
-    file: &PolicyFile,
-) -> Option<String> {
+fn other_user(endpoint: ServiceEndpoint, file: &PolicyFile) -> Option<String> {
+    let ServiceEndpoint { address, protocol, port } = endpoint;
     if let Some(gateway) =
         GatewayListenConfig::from_settings(file.gateway.as_deref(), file.wireguard.as_deref())
         && protocol == proto::UDP
@@ -153,18 +157,27 @@ fn other_user(
     if let Some(nat) = file.static_nat.iter().find(|it| it.public_prefix.contains(&address)) {
         return Some(format!("static_nat `{}`", nat.name));
     }
-    let overlaps = |nat: &&DestinationNat| {
-        nat.destination_addresses.iter().any(|it| it.contains(&address))
+    // A service takes precedence over `destination = "any"`.
+    let names_address = |nat: &&DestinationNat| {
+        nat.destination_addresses.iter().any(|it| it.prefix_len() > 0 && it.contains(&address))
+    };
+    forwards_of(endpoint, file).find(names_address).map(|nat| format!("destination_nat `{}`", nat.name))
+}
+
+/// Returns the `[[destination_nat]]` entries that translate `endpoint`, up to one that exempts all clients.
+fn forwards_of(endpoint: ServiceEndpoint, file: &PolicyFile) -> impl Iterator<Item = &DestinationNat> {
+    let ServiceEndpoint { address, protocol, port } = endpoint;
+    let overlaps = move |nat: &&DestinationNat| {
+        nat.destination_addresses.iter().any(|it| IpNet::V4(*it).contains(&address))
             && (nat.protocols.is_empty() || nat.protocols.contains(&protocol))
             && (nat.destination_ports.is_empty() || nat.destination_ports.iter().any(|it| it.contains(port)))
     };
     let matches_all_clients = |nat: &DestinationNat| {
         nat.from == ZoneRef::Any && nat.source_addresses.iter().all(|it| *it == AddressRef::Any)
     };
-    let nat = file
-        .destination_nat
+    file.destination_nat
         .iter()
         .filter(overlaps)
-        .find(|it| it.address.is_some() || matches_all_clients(it))?;
-    nat.address.map(|_| format!("destination_nat `{}`", nat.name))
+        .take_while(move |it| it.address.is_some() || !matches_all_clients(it))
+        .filter(|it| it.address.is_some())
 }

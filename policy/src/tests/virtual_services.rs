@@ -2,6 +2,8 @@
 
 use super::gateway::errors;
 use crate::check;
+use tidegate_rules::addr::{Addr, Tuple};
+use tidegate_rules::names::NameRegistry;
 
 const SERVICE: &str = "[[group]]\nid = 1\naddresses.lan = ['10.1.0.1', 'fd00::1', 'fe80::1']
 [[virtual_service]]\nname = 'names'\naddress = ['10.1.0.1', 'fd00::1']\napplication = 'dns'\n";
@@ -10,6 +12,10 @@ fn forward_all_ports(name: &str, to: &str) -> String {
     format!(
         "[[destination_nat]]\nname = '{name}'\ndestination = '10.1.0.1'\nprotocol = 'udp'\naddress = '{to}'\n"
     )
+}
+
+fn redirect_all_ports(name: &str, to: &str) -> String {
+    forward_all_ports(name, to).replacen("10.1.0.1", "any", 1)
 }
 
 #[test]
@@ -34,6 +40,10 @@ fn unusable_services_are_refused() {
         (SERVICE.replace("dns", "tcp/1-513"), "more than 1024"),
         (SERVICE.to_owned() + &twin, "virtual_service `names` uses it"),
         (SERVICE.to_owned() + &forward_all_ports("a", "10.2.0.1"), "destination_nat `a` uses it"),
+        (
+            [SERVICE, &redirect_all_ports("a", "10.2.0.1"), &forward_all_ports("b", "10.2.0.1")].concat(),
+            "destination_nat `b` uses it",
+        ),
         (SERVICE.to_owned() + static_nat, "static_nat `a` uses it"),
         (SERVICE.to_owned() + wireguard, "the VPN gateway uses it"),
     ] {
@@ -45,6 +55,35 @@ fn unusable_services_are_refused() {
 fn exempted_port_is_free() {
     let exemption = forward_all_ports("a", "keep") + "destination_port = 53\n";
     assert_eq!(errors(&[SERVICE, &exemption, &forward_all_ports("b", "10.2.0.1")].concat()), [""; 0]);
+}
+
+#[test]
+fn service_takes_precedence_over_a_redirect() {
+    let file = check(&[SERVICE, &redirect_all_ports("a", "10.2.0.1")].concat(), "p").parsed_policy.unwrap();
+    let mut names = NameRegistry::default();
+    let policy = tidegate_rules::compile(&file, 1, &mut names).unwrap();
+    let zone = names.intern_zone("lan").unwrap();
+    for (host, dst_port, is_redirected) in [(1, 53, false), (1, 54, true), (2, 53, true)] {
+        let [src, dst] = [9, host].map(|it| Addr::from_v4([10, 1, 0, it]));
+        let flow = Tuple { src, dst, src_port: 4000, dst_port, protocol: 17 };
+        let translated = policy.nat_rules().unwrap().translate_destination(zone, &flow, false);
+        assert_eq!(translated.is_some(), is_redirected, "{flow:?}");
+    }
+}
+
+#[test]
+fn only_a_redirect_that_covers_the_service_needs_format_13() {
+    let redirect = redirect_all_ports("b", "10.2.0.1");
+    for (nat, format) in [
+        (redirect.clone(), 13),
+        (redirect_all_ports("a", "keep") + "source = '10.2.0.1'\n" + &redirect, 13),
+        (forward_all_ports("a", "keep") + &redirect, 9),
+        (redirect_all_ports("a", "keep") + &forward_all_ports("b", "10.2.0.1"), 9),
+        (redirect + "destination_port = 123\n", 9),
+    ] {
+        let file = check(&[SERVICE, &nat].concat(), "p").parsed_policy.unwrap();
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, format, "{nat}");
+    }
 }
 
 #[test]
