@@ -12,15 +12,18 @@ pub struct RuleHitStats {
     /// Time of the last hit.
     #[serde(rename = "last_unix_s")]
     pub last_hit_unix_s: Option<u64>,
+    /// Identifies the conditions that the rule has had since `since_unix_s`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub match_digest: Option<u64>,
 }
 
 impl RuleHitStats {
     /// Combines the usage of two consecutive periods.
     pub fn merge_later_period(self, later: RuleHitStats) -> RuleHitStats {
         RuleHitStats {
-            since_unix_s: self.since_unix_s,
             hits: self.hits.saturating_add(later.hits),
             last_hit_unix_s: self.last_hit_unix_s.max(later.last_hit_unix_s),
+            ..self
         }
     }
 

@@ -136,17 +136,25 @@ pub(super) async fn run_show_unused_rules(
         print_json(&policy)?;
         return Ok(exit);
     }
+    let has_timed_rules: bool = policy.rules.iter().any(|rule| rule.timing.is_some());
+    let mut header: Vec<&str> = vec!["FROM", "TO", "RULE", "ACTION", "LAST HIT"];
+    if has_timed_rules {
+        header.extend(TIMING_HEADER);
+    }
     let rows = policy.rules.iter().map(|rule| {
         let last = rule.cluster_usage.as_ref().and_then(|it| it.last_hit_at.clone());
-        vec![
+        let mut row: Vec<String> = vec![
             rule.from_zone.clone(),
             rule.to_zone.clone(),
             rule.name.clone(),
             rule.action.clone(),
             or_dash(last),
-        ]
+        ];
+        row.extend(rule.timing.iter().flat_map(timing_cells));
+        row.resize(header.len(), "-".to_owned());
+        row
     });
-    print_table(&["FROM", "TO", "RULE", "ACTION", "LAST HIT"], rows)?;
+    print_table(&header, rows)?;
     if short_history_count > 0 {
         eprintln!(
             "cannot tell whether {short_history_count} of the rules are unused, so they are not listed. On at least one \
@@ -233,23 +241,29 @@ pub(super) async fn run_show(
     Ok(warn_unanswered_workers(&policy.unanswered_workers))
 }
 
+const TIMING_HEADER: [&str; 4] = ["SCHEDULE", "EXPIRES", "ACTIVE", "NEXT CHANGE"];
+
+fn timing_cells(timing: &tidegate_api::RuleTimingDetails) -> [String; 4] {
+    [
+        or_dash(Some(timing.schedule.join(" ")).filter(|it| !it.is_empty())),
+        or_dash(timing.expires.as_deref()),
+        timing.in_force.map_or("time unknown", |it| if it { "yes" } else { "no" }).to_owned(),
+        or_dash(timing.next_change.as_deref()),
+    ]
+}
+
 fn print_timed_rules(rules: &[RuleDetails]) -> Result<(), CommandFailure> {
     let row = |rule: &RuleDetails| {
         let timing = rule.timing.as_ref().filter(|_| rule.enabled)?;
-        Some(vec![
-            format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name),
-            or_dash(Some(timing.schedule.join(" ")).filter(|it| !it.is_empty())),
-            or_dash(timing.expires.as_deref()),
-            timing.in_force.map_or("time unknown", |it| if it { "yes" } else { "no" }).to_owned(),
-            or_dash(timing.next_change.as_deref()),
-        ])
+        let name: String = format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name);
+        Some(std::iter::once(name).chain(timing_cells(timing)).collect())
     };
     let rows: Vec<Vec<String>> = rules.iter().filter_map(row).collect();
     if rows.is_empty() {
         return Ok(());
     }
     print("\n")?;
-    print_table(&["RULE", "SCHEDULE", "EXPIRES", "ACTIVE", "NEXT CHANGE"], rows)
+    print_table(&[&["RULE"][..], &TIMING_HEADER].concat(), rows)
 }
 
 pub(super) async fn run_reload(
