@@ -53,7 +53,7 @@ const FRAGMENT_CACHE_DATAGRAMS_MIN: u32 = 64;
 pub const CONTROL_SOCKET_DEFAULT: &str = "/run/tidegate/control.sock";
 /// Default directory for a member's identity, keys and Raft store.
 pub const CLUSTER_DIRECTORY_DEFAULT: &str = "/var/lib/tidegate";
-/// The older and the newer file of the event log in that directory, and then those for lists and blocks.
+/// The older and the newer file of the event log in that directory, and then those for frequent events.
 pub const JOURNAL_FILE_NAMES: [[&str; 2]; 2] =
     [["events.1.jsonl", "events.jsonl"], ["list-events.1.jsonl", "list-events.jsonl"]];
 /// The `services` rules that `tidegate-services.service` restores at boot.

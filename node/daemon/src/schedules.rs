@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::{WallClockQuery, WallClockReport, request};
 use tidegate_health::condition::Condition;
-use tidegate_rules::Policy;
+use tidegate_rules::{Policy, PolicyFile};
 use tidegate_sync::agreed_time::{AgreedTime, CLOCK_TOLERANCE_MS, ClockReport, LocalClocks};
 use tidegate_sync_net::clock::time_since_system_boot;
 use tokio::time::{Instant, sleep};
@@ -186,36 +186,103 @@ async fn record_edges(core: &NodeCore) {
             sleep(EDGE_CHECK_INTERVAL).await;
             continue;
         };
-        let mut last_known: Option<Policy> = None;
+        let mut detector: EdgeDetector = EdgeDetector::default();
         while core.policy.active_policy().is_some_and(|it| Arc::ptr_eq(&it, &active)) {
             if let Some(now) = core.schedule_clock.now() {
-                let current: Policy = active.policy.at_time(Some(now));
-                let switched = last_known.as_ref().map(|it| current.switched_rules(it)).unwrap_or_default();
-                for is_active in [false, true] {
-                    let rules = switched.iter().filter(|(_, it)| *it == is_active).map(|(index, _)| *index);
-                    edge_event(&current, rules.collect(), is_active)
-                        .into_iter()
-                        .for_each(|it| core.journal.record(it));
+                for event in detector.advance(&active.policy, &active.policy_file, now) {
+                    core.journal.record(event);
                 }
-                last_known = Some(current);
             }
             sleep(EDGE_CHECK_INTERVAL).await;
         }
     }
 }
 
-fn edge_event(policy: &Policy, rule_indices: Vec<u32>, is_active: bool) -> Option<JournalEvent> {
+/// Finds the edges of one policy's rules.
+#[derive(Default)]
+struct EdgeDetector {
+    last_known: Option<Policy>,
+    /// The latest time so far, which stays ahead of a clock that was set back.
+    latest_unix_s: i64,
+}
+
+impl EdgeDetector {
+    /// Returns the events for the rules that have switched since the previous call.
+    fn advance(&mut self, policy: &Policy, file: &PolicyFile, now: i64) -> Vec<JournalEvent> {
+        let current: Policy = policy.at_time(Some(now));
+        let switched = self.last_known.as_ref().map(|it| current.switched_rules(it)).unwrap_or_default();
+        let event = |is_active: bool| {
+            let rules: Vec<u32> =
+                switched.iter().filter(|(_, it)| *it == is_active).map(|(index, _)| *index).collect();
+            let first: u32 = *rules.first()?;
+            // Nodes notice an edge at different times, so the key has the time at which it was due.
+            let timing = file.rules[first as usize].timing.as_ref();
+            let due: Option<i64> = timing.and_then(|it| it.next_change(&file.schedules, self.latest_unix_s));
+            let dedup_key: Option<String> = due
+                .filter(|due| *due <= now)
+                .map(|due| format!("rules {} {first} {} {due}", policy.revision(), rules.len()));
+            let text: String = describe_edge(policy, &rules, is_active);
+            Some(JournalEvent::RulesSwitched { text, is_active, dedup_key })
+        };
+        let events: Vec<JournalEvent> = [false, true].into_iter().filter_map(event).collect();
+        (self.last_known, self.latest_unix_s) = (Some(current), self.latest_unix_s.max(now));
+        events
+    }
+}
+
+fn describe_edge(policy: &Policy, rule_indices: &[u32], is_active: bool) -> String {
     let name = |index: &u32| {
         let rule = &policy.rules()[*index as usize];
         format!("{}/{}/{}", rule.from_zone, rule.to_zone, rule.name)
     };
     let names: Vec<String> = rule_indices.iter().take(RULES_PER_EVENT_MAX).map(name).collect();
     let rules: String = match (rule_indices.len(), names.join(", ")) {
-        (0, _) => return None,
         (1, name) => format!("rule {name} is"),
         (..=RULES_PER_EVENT_MAX, names) => format!("rules {names} are"),
         (count, names) => format!("rules {names} and {} more are", count - RULES_PER_EVENT_MAX),
     };
-    let text = format!("{rules} {} active", if is_active { "now" } else { "no longer" });
-    Some(JournalEvent::RulesSwitched { text, is_active })
+    format!("{rules} {} active", if is_active { "now" } else { "no longer" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::journal::keep_newest_events;
+    use tidegate_api::EventInfo;
+
+    /// Returns the events of a node that looks at these times. Its rule is active from second 60 to 120 of each day.
+    fn events_at(times: impl IntoIterator<Item = i64>) -> Vec<EventInfo> {
+        let text = "zone = [{ name = 'a', services = [] }]
+            schedule = [{ name = 's', time_zone = 'UTC', weekly = ['mon-sun 00:01-00:02'] }]
+            [[rule]]\nname = 'r'\nfrom = 'a'\nto = 'a'\naction = 'deny'\nschedule = 's'
+            source = 'any'\ndestination = 'any'\napplication = 'any'";
+        let file = tidegate_policy::check(text, "p").parsed_policy.unwrap();
+        let policy = crate::policy::compile_with_empty_name_registry(&file).unwrap();
+        let mut detector = EdgeDetector::default();
+        times.into_iter().flat_map(|now| detector.advance(&policy, &file, now)).map(Into::into).collect()
+    }
+
+    fn keys_at<const N: usize>(times: [i64; N]) -> Vec<Option<String>> {
+        events_at(times).into_iter().map(|it| it.dedup_key).collect()
+    }
+
+    #[test]
+    fn each_edge_has_its_own_key_on_all_nodes() {
+        let keys = keys_at([59, 60, 120, 86_460]);
+        assert_eq!(keys, keys_at([10, 63, 125, 86_461]));
+        assert_eq!(keys.iter().flatten().collect::<std::collections::BTreeSet<_>>().len(), 3);
+    }
+
+    #[test]
+    fn edge_that_repeats_after_a_clock_step_is_not_merged() {
+        assert_eq!(keys_at([59, 60, 50, 60])[1..], [None, None]);
+    }
+
+    #[test]
+    fn edges_do_not_displace_other_events() {
+        let mut events = vec![EventInfo::from(JournalEvent::NodeDown { node: 2 })];
+        events.extend(events_at((0..10).flat_map(|day| [0, 60].map(|it| day * 86_400 + it))));
+        keep_newest_events(&mut events, 4);
+        assert_eq!(events.iter().filter(|it| it.event_type.starts_with("rules_")).count(), 3);
+    }
 }

@@ -171,9 +171,10 @@ impl From<JournalEvent> for EventInfo {
                     new_event(EventKind::Block, event_type, format!("{prefix} was {event_type}")),
                 )
             }
-            JournalEvent::RulesSwitched { text, is_active } => {
-                new_event(EventKind::Policy, if is_active { "rules_on" } else { "rules_off" }, text)
-            }
+            JournalEvent::RulesSwitched { text, is_active, dedup_key } => EventInfo {
+                dedup_key,
+                ..new_event(EventKind::Policy, if is_active { "rules_on" } else { "rules_off" }, text)
+            },
             JournalEvent::ListEdited { text, cause: reason } => {
                 with_cause(reason, new_event(EventKind::List, "edited", text))
             }

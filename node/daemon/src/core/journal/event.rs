@@ -99,7 +99,12 @@ pub(crate) enum JournalEvent {
         duration_ms: Option<u64>,
     },
     /// Scheduled or expiring rules became active or inactive.
-    RulesSwitched { text: String, is_active: bool },
+    RulesSwitched {
+        text: String,
+        is_active: bool,
+        /// Identifies the edge on all nodes. `None` if this node's clock was set back.
+        dedup_key: Option<String>,
+    },
     /// A drill injected a fault into this node.
     FaultInjected {
         fault: NodeFault,

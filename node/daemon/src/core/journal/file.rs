@@ -1,11 +1,11 @@
 //! Stores events on disk as JSON lines in two files. When the newer file is full, it replaces the older one.
-//! Events about lists and blocks have their own two files.
+//! Events about lists, blocks and schedules have their own two files.
 //!
 //! The file is reopened for each event. Events are rare, and this leaves no cached state for a full disk or
 //! an operator to invalidate. There is no fsync, so events survive a process crash but not necessarily a
 //! machine crash.
 
-use super::retention::is_list_or_block_event;
+use super::retention::is_frequent_event;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -56,7 +56,7 @@ impl JournalFiles {
     pub(super) fn append(&self, event: &EventInfo) -> io::Result<()> {
         let mut line = serde_json::to_vec(event)?;
         line.push(b'\n');
-        let [rotated_path, current_path] = &self.0[usize::from(is_list_or_block_event(event))];
+        let [rotated_path, current_path] = &self.0[usize::from(is_frequent_event(event))];
         let (mut file, mut length) = open_for_append(current_path)?;
         if length + line.len() as u64 >= JOURNAL_FILE_BYTES_MAX {
             std::fs::rename(current_path, rotated_path)?;
