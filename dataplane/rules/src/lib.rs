@@ -56,7 +56,7 @@ pub use aging::{
     AgingSettings, CLUSTER_RESERVE_PERCENT_DEFAULT, EARLY_AGEOUT_ENTRIES_MAX, EarlyAgeout, EarlyAgeoutScope,
     SessionLimitSettings,
 };
-pub use compiled::{Flow, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, compile};
+pub use compiled::{Flow, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, compile, contents_hash};
 pub use decision::{PolicyDecision, RuleInfo, ZoneInfo};
 pub use destination_nat::{DestinationNat, PrefixNat, StaticNat};
 pub use early_ageout::has_too_many_timeout_classes;

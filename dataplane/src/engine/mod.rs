@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `forwarder` | Packet processing, based on the shard state |
 //! | `inspect` | Queries for the control plane: filters, session views, dry run and verification |
+//! | `preview` | What a candidate policy would do with new flows |
 //! | `state` | [`ShardState`], which holds the components below, and the types whose operations span them |
 //! | `sessions` | The session table, idle timeouts and the reserve. The other components build on it |
 //! | `limits` | Session counts by host, for fair share, named limits and SYN flood protection |
@@ -38,6 +39,7 @@ mod io;
 mod limits;
 mod nat;
 mod path;
+mod preview;
 mod replication;
 mod sessions;
 mod state;
@@ -66,6 +68,7 @@ pub use limits::{
     DisplacementObstacle, LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret,
 };
 pub use path::PathRule;
+pub use preview::{FlowPreview, PreviewVerdict, StartedFlow};
 pub use replication::*;
 pub use sessions::{
     EarlyExpiryCounters, TablePressure, replica_grace_period_ms, replica_refresh_interval_ms,
@@ -75,6 +78,7 @@ pub use state::counters::{EngineCounters, QueuedPacketCounters, ReversePathDrop}
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::peer_access::PeerAccess;
+pub use state::surroundings::Surroundings;
 pub use state::session_events::{SessionEvent, SessionEventKind};
 pub use state::{AckWatermarks, ShardState};
 

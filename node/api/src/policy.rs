@@ -338,6 +338,10 @@ pub struct PolicyChangeResponse {
     /// With `dry_run`, the effect on existing sessions; null on a witness.
     #[serde(rename = "effect", default, skip_serializing_if = "Option::is_none")]
     pub effect_on_sessions: Option<PolicyEffect>,
+    /// Idle sessions on the queried node that expire because the change shortens their timeouts: at once, or when the
+    /// revision is confirmed. Null with `dry_run`, on a witness, if nothing changed, or if counting took too long.
+    #[serde(rename = "expires", default, skip_serializing_if = "Option::is_none")]
+    pub expiring_sessions: Option<u64>,
     /// With `--watch`, the new flows that the policy would have denied during the watch.
     #[serde(rename = "watched", default, skip_serializing_if = "Option::is_none")]
     pub watched_flows: Option<WatchedFlows>,
@@ -358,6 +362,9 @@ pub struct PolicyEffect {
     /// Sessions that would be closed.
     #[serde(rename = "ends")]
     pub closed_sessions: u64,
+    /// Those of `ends` that stay permitted, but have been idle for longer than the timeout that they would get.
+    #[serde(rename = "expires", default)]
+    pub expiring_sessions: u64,
     /// `ends` broken down by the rule that permitted the session, as `from/to/name`.
     #[serde(rename = "by_rule")]
     pub closed_sessions_by_rule: std::collections::BTreeMap<String, u64>,
@@ -399,6 +406,9 @@ pub enum CandidateLine {
         /// The candidate's rule that denies the flow, or `default`.
         #[serde(rename = "by")]
         denying_rule: String,
+        /// The drop reason, if something other than the rules would stop the flow, such as NAT. `by` is then `default`.
+        #[serde(rename = "reason", default, skip_serializing_if = "Option::is_none")]
+        drop_reason: Option<String>,
         flow: Box<super::FlowRecord>,
     },
     /// Counts since the previous line of this kind, sent after each second with activity. Add them up to get

@@ -123,6 +123,9 @@ pub struct FlowRecord {
     /// The matched application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
+    /// True for a data connection that an ALG has admitted. Otherwise omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened_by_alg: Option<bool>,
     /// The policy revision that the rule and timeout come from.
     #[serde(rename = "revision", default, skip_serializing_if = "Option::is_none")]
     pub policy_revision: Option<u32>,

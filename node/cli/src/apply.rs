@@ -198,17 +198,28 @@ fn format_truncated_diff(applied: &PolicyChangeResponse) -> String {
     }
 }
 
+const EXPIRY_CAUSE: &str = "because this policy restores an earlier, shorter timeout";
+
 fn describe_effect_on_sessions(effect: &PolicyEffect) -> String {
     let PolicyEffect {
-        sessions, closed_sessions, closed_sessions_by_rule: by_rule, unmatchable_rules, ..
+        sessions,
+        closed_sessions,
+        expiring_sessions,
+        closed_sessions_by_rule: by_rule,
+        unmatchable_rules,
+        ..
     } = effect;
     let unmatchable_note = match unmatchable_rules {
         0 => String::new(),
         1 => "1 rule can never match any traffic (see the warnings above)\n".to_owned(),
         more => format!("{more} rules can never match any traffic (see the warnings above)\n"),
     };
+    let expiry_note: String = match expiring_sessions {
+        0 => String::new(),
+        count => format!("{count} of them would expire at once, {EXPIRY_CAUSE}\n"),
+    };
     format!(
-        "this policy would close {closed_sessions} of {sessions} existing firewall sessions\n{}{unmatchable_note}",
+        "this policy would close {closed_sessions} of {sessions} existing firewall sessions\n{}{expiry_note}{unmatchable_note}",
         candidate::format_denials_per_rule(by_rule)
     )
 }
@@ -220,6 +231,12 @@ fn describe_applied_revision(applied: &PolicyChangeResponse, action: &str) -> St
     };
     for n in applied.nodes.iter().filter(|n| n.enforces_revision) {
         text.push_str(&format!("node {} is enforcing this revision\n", n.node));
+    }
+    if let Some(count @ 1..) = applied.expiring_sessions {
+        let verb: &str = if count == 1 { "expires" } else { "expire" };
+        let when: &str = if applied.confirm_within_s.is_some() { "when you confirm" } else { "at once" };
+        let sessions: String = tidegate_api::format_count(count, "idle session");
+        text.push_str(&format!("{sessions} {verb} {when}, {EXPIRY_CAUSE}\n"));
     }
     if let Some(remaining_s) = applied.confirm_within_s {
         text.push_str(&policy_confirmation_reminder(remaining_s));
@@ -276,6 +293,21 @@ pub(super) async fn run_history(client: &ControlClient, output: OutputFormat) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn applied_revision_names_expiring_sessions() {
+        let text = |count, confirm_within_s| {
+            let applied = PolicyChangeResponse {
+                expiring_sessions: Some(count),
+                confirm_within_s,
+                ..Default::default()
+            };
+            describe_applied_revision(&applied, "applied")
+        };
+        assert!(text(10, None).contains("10 idle sessions expire at once"));
+        assert!(text(1, Some(60.0)).contains("1 idle session expires when you confirm"));
+        assert!(!text(0, None).contains("idle"));
+    }
 
     #[test]
     fn long_diff_is_truncated_with_hint() {

@@ -54,8 +54,13 @@ async fn collect_verdicts(
                 );
                 unanswered_nodes.iter().for_each(warn_node_lost);
             }
-            CandidateLine::FlowWouldBeDenied { permitting_rule: rule, denying_rule: denied_by, flow } => {
-                eprintln!("{}", describe_denied_flow(&rule, &denied_by, &flow))
+            CandidateLine::FlowWouldBeDenied {
+                permitting_rule: rule,
+                denying_rule: denied_by,
+                drop_reason,
+                flow,
+            } => {
+                eprintln!("{}", describe_denied_flow(&rule, &denied_by, drop_reason.as_deref(), &flow))
             }
             CandidateLine::Evaluated(flows) => watched.add_later_interval(flows),
             CandidateLine::NodeLost(node) => warn_node_lost(&node),
@@ -74,11 +79,14 @@ fn warn_node_lost(node: &UnansweredNode) {
     );
 }
 
-fn describe_denied_flow(rule: &str, denied_by: &str, flow: &FlowRecord) -> String {
-    let denied_by =
-        if denied_by == "default" { "by default (no rule matches)" } else { &format!("by rule {denied_by}") };
+fn describe_denied_flow(rule: &str, denied_by: &str, drop_reason: Option<&str>, flow: &FlowRecord) -> String {
+    let fate: String = match (drop_reason, denied_by) {
+        (Some(reason), _) => format!("drop it ({reason})"),
+        (None, "default") => "deny it by default (no rule matches)".to_owned(),
+        (None, _) => format!("deny it by rule {denied_by}"),
+    };
     format!(
-        "{}  {} {} -> {} is permitted by active rule {rule}. The new policy would deny it {denied_by}",
+        "{}  {} {} -> {} is permitted by active rule {rule}. The new policy would {fate}",
         flow.time,
         flow.protocol,
         format_endpoint(&flow.source, flow.source_port),

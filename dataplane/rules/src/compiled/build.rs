@@ -114,7 +114,8 @@ pub fn compile(file: &PolicyFile, revision: u32, names: &mut NameRegistry) -> Re
     })
 }
 
-fn contents_hash(text: &str) -> u64 {
+/// Returns the [`Policy::contents_hash`] of a policy with this text.
+pub fn contents_hash(text: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     for line in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         hasher.write(line.as_bytes());

@@ -4,7 +4,7 @@
 mod build;
 mod evaluate;
 
-pub use build::compile;
+pub use build::{compile, contents_hash};
 pub use evaluate::Flow;
 
 use crate::Action;

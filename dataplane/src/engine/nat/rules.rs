@@ -14,7 +14,7 @@ use tidegate_rules::{NatRules, SourceNatAddress, TranslatedDestination};
 impl NatState {
     /// Applies the NAT64 prefixes and the destination NAT of `nat`, or a full-cone mapping, to a flow from zone
     /// `from`. Returns `None` if the destination is not translated.
-    pub(super) fn dnat_destination_with_rules(
+    pub(in crate::engine) fn dnat_destination_with_rules(
         &self,
         routes: &RouteSnapshot,
         nat: &NatRules,

@@ -287,6 +287,16 @@ impl ExpiryTimes {
         self.class_timeouts(class).map_or(0, |timeouts| timeouts.timeout_ms)
     }
 
+    /// Returns the configured timeout that a class would have under `policy`, and its timeout in the current ageing mode.
+    /// Both are "never" if the class is unknown.
+    pub(in crate::engine) fn timeouts_ms_under(&self, policy: &Policy, class: TimeoutClassId) -> [u32; 2] {
+        let known: Option<TimeoutClass> = policy.timeout_classes().get(usize::from(class.0)).copied();
+        known.or_else(|| self.retained_timeout_class(class)).map_or([u32::MAX; 2], |class| {
+            let timeouts = TimeoutClassDurations::new(&class, policy.aging().early_ageout_s);
+            [timeouts.timeout_ms, self.target_timeout_ms(&timeouts)]
+        })
+    }
+
     /// Returns the current effective timeout of a class, or 0 if the class is unknown.
     pub(in crate::engine) fn effective_timeout_ms(&self, class: TimeoutClassId) -> u32 {
         let known = self.effective_timeout_ms_by_class.get(usize::from(class.0)).copied();

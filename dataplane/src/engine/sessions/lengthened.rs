@@ -42,6 +42,11 @@ impl Sessions {
         (idle_ms >= now.ms_since(Now(first_at))).then_some(classes[change])
     }
 
+    /// Returns true if a policy has ever lengthened the timeout of an idle session.
+    pub(in crate::engine) fn has_lengthened_timeouts(&self) -> bool {
+        !self.lengthened_timeouts.is_empty()
+    }
+
     pub(in crate::engine) fn remembered_classes(&self, slot: SlotId) -> Option<[TimeoutClassId; 2]> {
         let (at, _, classes) = self.lengthened_timeouts.get(slot.0 as usize)?;
         (*at != 0).then(|| classes.map(TimeoutClassId))

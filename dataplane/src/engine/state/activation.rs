@@ -81,16 +81,23 @@ impl Activation {
         PolicyActivationStamp::from(self.generation.wrapping_sub(REMEMBERED_EDGES_MAX + 1))
     }
 
+    /// Returns the `restored_period` that a policy with these contents would have.
+    pub(in crate::engine) fn period_restored_by(&self, contents_hash: u64) -> Option<Range<Now>> {
+        let index: usize = self.history.iter().rposition(|(hash, _)| *hash == Some(contents_hash))?;
+        match self.history.get(index + 1) {
+            Some((_, end)) => Some(self.history[index].1..*end),
+            None => self.restored_period.clone(),
+        }
+    }
+
     /// Records a new policy as confirmed.
     pub(in crate::engine) fn record_policy(&mut self, contents_hash: u64, now: Now) {
         self.activated_at = now;
         let was_trial: bool = std::mem::take(&mut self.is_unconfirmed);
-        match self.history.iter().rposition(|(hash, _)| *hash == Some(contents_hash)) {
-            // A confirmation activates the policy again.
-            Some(index) if index + 1 == self.history.len() => return,
-            index => {
-                self.restored_period = index.map(|index| self.history[index].1..self.history[index + 1].1)
-            }
+        self.restored_period = self.period_restored_by(contents_hash);
+        // A confirmation activates the policy again.
+        if self.history.back().is_some_and(|(hash, _)| *hash == Some(contents_hash)) {
+            return;
         }
         if let Some((hash, _)) = self.history.back_mut().filter(|_| was_trial) {
             *hash = None;

@@ -29,7 +29,7 @@ pub fn dummy_early_ageout_range_ms(policy: &Policy) -> Option<Range<u64>> {
 }
 
 /// Returns true for a dummy session. Its destination is the lower of its two addresses.
-pub(super) fn is_dummy(hot: &HotLine) -> bool {
+pub(in crate::engine) fn is_dummy(hot: &HotLine) -> bool {
     hot.low_addr == DUMMY_DESTINATION_ADDRESS
 }
 

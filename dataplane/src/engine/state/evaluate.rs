@@ -16,7 +16,7 @@ use crate::table::SlotId;
 use crate::time::Now;
 use std::cmp::Ordering;
 use tidegate_rules::timeouts::TimeoutClass;
-use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
+use tidegate_rules::{Action, Flow, NatRules, Policy, PolicyDecision, TimedRules};
 
 /// The inputs for evaluating a live session against the rules.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +67,21 @@ impl PolicyInput {
     }
 }
 
+/// Returns true if the flow was addressed to a public address. With IPv6 prefix translation the tuples do
+/// not show this, so a destination that has a translated prefix in zone `from` is assumed to have been
+/// reached through that prefix.
+pub(in crate::engine) fn is_dnat_flow(
+    nat: Option<&NatRules>,
+    from: ZoneId,
+    original: &Tuple,
+    real: &Tuple,
+) -> bool {
+    let has_prefix = || {
+        nat.is_some_and(|nat| nat.has_prefix_nat() && nat.prefix_nat_to_public(from, original.dst).is_some())
+    };
+    real.is_dnat_of(original) || !real.dst.is_v4() && has_prefix()
+}
+
 impl Evaluator<'_> {
     /// Returns the zones and the original-direction tuple on which the policy evaluates the session. An FTP
     /// data connection is evaluated as its control session.
@@ -78,12 +93,23 @@ impl Evaluator<'_> {
     /// Like `policy_input`, but for the session's flow between `zones`.
     #[inline]
     pub(in crate::engine) fn policy_input_in_zones(&self, slot: SlotId, zones: [ZoneId; 2]) -> PolicyInput {
+        self.policy_input_with_nat(slot, zones, self.nat.nat_rules().map(|nat| &**nat))
+    }
+
+    /// Like `policy_input_in_zones`, but for a policy with the NAT rules `nat`.
+    #[inline]
+    pub(in crate::engine) fn policy_input_with_nat(
+        &self,
+        slot: SlotId,
+        zones: [ZoneId; 2],
+        nat: Option<&NatRules>,
+    ) -> PolicyInput {
         let tuple: Tuple = self.nat.policy_tuple(self.sessions, slot);
         let rule: RuleId = self.sessions.cold_lines(slot).rule;
         match self.alg.parent_of(slot) {
             None => {
                 let original: Tuple = self.sessions.original_tuple(slot);
-                let is_dnat: bool = self.is_dnat_flow(zones[Direction::Original], &original, &tuple);
+                let is_dnat: bool = is_dnat_flow(nat, zones[Direction::Original], &original, &tuple);
                 PolicyInput { zones, tuple, is_dnat, addressed: original.dst, rule }
             }
             Some(parent) => {
@@ -91,22 +117,13 @@ impl Evaluator<'_> {
                     parent.orient_zones_for_child(zones),
                     control_tuple(self.sessions, self.nat, slot, &parent),
                 );
-                let tuple = self.nat.tuple_after_dnat(self.routes, zones[Direction::Original], control);
+                let from: ZoneId = zones[Direction::Original];
+                let tuple: Tuple = nat
+                    .and_then(|nat| self.nat.dnat_destination_with_rules(self.routes, nat, from, &control))
+                    .map_or(control, |real| real.tuple);
                 PolicyInput { zones, tuple, is_dnat: tuple != control, addressed: control.dst, rule }
             }
         }
-    }
-
-    /// Returns true if the flow was addressed to a public address. With IPv6 prefix translation the tuples do
-    /// not show this, so a destination that has a translated prefix in zone `from` is assumed to have been
-    /// reached through that prefix.
-    fn is_dnat_flow(&self, from: ZoneId, original: &Tuple, real: &Tuple) -> bool {
-        let has_prefix = || {
-            self.nat.nat_rules().is_some_and(|nat| {
-                nat.has_prefix_nat() && nat.prefix_nat_to_public(from, original.dst).is_some()
-            })
-        };
-        real.is_dnat_of(original) || !real.dst.is_v4() && has_prefix()
     }
 
     #[inline]
@@ -289,7 +306,7 @@ impl Evaluator<'_> {
     /// Returns true if `policy` permits the session's flow between `zones`, with the same translation.
     pub(in crate::engine) fn permits_zones(&self, policy: &Policy, slot: SlotId, zones: [ZoneId; 2]) -> bool {
         let nat = policy.nat_rules().map(|nat| &**nat);
-        self.policy_input_in_zones(slot, zones).evaluate(policy).action == Action::Permit
+        self.policy_input_with_nat(slot, zones, nat).evaluate(policy).action == Action::Permit
             && self.nat.keeps_public_prefixes(self.sessions, slot, zones)
             && !self.nat.is_nat_mapping_changed(
                 self.sessions,

@@ -17,6 +17,7 @@
 //! | `alg` | Admitting, replicating and ending FTP data connections |
 //! | `replica` | Records sent to and received from peers |
 //! | `dummy_sessions` | Dummy sessions for drills |
+//! | `surroundings` | What a temporary engine must know to decide like this shard |
 //! | `counters` | Statistics |
 //! | `events`, `session_events` | Control plane events: unresolved neighbours, watched or logged sessions |
 
@@ -44,7 +45,8 @@ pub(super) mod reconnect;
 mod replica;
 pub(super) mod router;
 pub(super) mod session_events;
-mod settings;
+pub(super) mod settings;
+pub(super) mod surroundings;
 pub(super) mod track;
 
 use crate::addr::{Addr, SessionKey};

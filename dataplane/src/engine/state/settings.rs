@@ -4,7 +4,7 @@ use crate::addr::{Addr, proto};
 use crate::engine::hot_flag;
 use crate::engine::nat::NatState;
 use crate::engine::sessions::Sessions;
-use crate::engine::state::borrowers::SessionSettings;
+use crate::engine::state::borrowers::{Ownership, SessionSettings};
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::ownership::is_open_connection;
 use crate::names::TimeoutClassId;
@@ -12,7 +12,10 @@ use crate::session::tcp::TcpTimeoutKind;
 use crate::session::{State, tcp};
 use crate::table::{PolicyActivationStamp, SlotId};
 use crate::time::Now;
-use tidegate_rules::{Action, LimitIndex, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, PolicyDecision, TimeWait};
+use std::ops::Range;
+use tidegate_rules::{
+    Action, LimitIndex, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, PolicyDecision, TimeWait,
+};
 
 /// Timeout class of a replica that arrived while no policy was loaded. The replica does not age until a
 /// policy is loaded.
@@ -26,19 +29,8 @@ impl SessionSettings<'_> {
             self.revoke_never_timeout(slot);
         }
         let service = self.sessions.cold_lines(slot).service_timeout_class;
-        let hot = self.sessions.hot(slot);
-        let class = match self.policy {
-            Some(p) if hot.protocol == proto::TCP => {
-                let flags =
-                    self.sessions.cold_lines(slot).tracking_by_direction.map(|f| f.tcp_tracking_flags);
-                tcp_timeout_class(p.tcp(), tcp::derive_state_ignoring_rst(flags[0], flags[1]), service)
-            }
-            Some(p) if is_icmp(hot.protocol) && state == State::Replied => {
-                p.answered_icmp_timeout_class(service)
-            }
-            _ => service,
-        };
-        let class = self.policy.as_ref().map_or(class, |p| p.class_with_ageout_cutoff(class, service));
+        let class: TimeoutClassId =
+            self.policy.as_ref().map_or(service, |p| timeout_class_in_state(self.sessions, slot, p, service));
         self.sessions.hot_mut(slot).timeout_class = class;
     }
 
@@ -209,24 +201,13 @@ impl SessionSettings<'_> {
         }
     }
 
-    /// Shortens a timeout that the revisions undone by a rollback have lengthened. Any other shorter timeout may be the
-    /// mistake, and so may an unconfirmed revision.
+    /// Shortens a timeout that a rollback withdraws. An unconfirmed revision may be the mistake, so it shortens none.
     fn undo_lengthening(&mut self, slot: SlotId, wanted: TimeoutClassId, now: Now) {
         let timeout_ms = |class: TimeoutClassId| self.sessions.expiry_times().configured_timeout_ms(class);
-        let current_ms: u32 = timeout_ms(self.sessions.cold_lines(slot).service_timeout_class);
-        if self.activation.is_unconfirmed || timeout_ms(wanted) >= current_ms {
-            return;
-        }
-        let idle_ms = u64::from(self.sessions.hot(slot).idle_ms(now.wrapping_ms_u32()));
-        let class_before = |since: Now| self.sessions.class_before_lengthenings(slot, since, now);
-        let earlier: Option<TimeoutClassId> = match &self.activation.restored_period {
-            Some(period) if idle_ms < now.ms_since(period.start) => Some(wanted),
-            // A finished query has no connection to lose, and no next packet that would correct its timeout.
-            _ if self.ownership().is_single_exchange(slot) => class_before(Now(0)),
-            period => period.as_ref().and_then(|it| class_before(it.end)),
-        };
-        if let Some(earlier) = earlier.filter(|it| timeout_ms(*it) < current_ms) {
-            let class: TimeoutClassId = std::cmp::max_by_key(earlier, wanted, |it| timeout_ms(*it));
+        let period: Option<&Range<Now>> = self.activation.restored_period.as_ref();
+        if !self.activation.is_unconfirmed
+            && let Some(class) = self.ownership().class_after_rollback(slot, wanted, period, timeout_ms, now)
+        {
             self.set_service_timeout_class(slot, class);
             self.update_timeout_class(slot);
         }
@@ -305,6 +286,55 @@ impl SessionSettings<'_> {
             decision.is_ftp_control,
         );
     }
+}
+
+impl Ownership<'_> {
+    /// Returns the shorter service class that an idle session gets at once from a policy that assigns it `wanted`, if the
+    /// revisions that this policy undoes have lengthened its timeout. Any other shorter timeout may be the mistake, and
+    /// waits for a packet. `timeout_ms` returns the configured timeout of a class.
+    pub(in crate::engine) fn class_after_rollback(
+        &self,
+        slot: SlotId,
+        wanted: TimeoutClassId,
+        restored_period: Option<&Range<Now>>,
+        timeout_ms: impl Fn(TimeoutClassId) -> u32,
+        now: Now,
+    ) -> Option<TimeoutClassId> {
+        let current_ms: u32 = timeout_ms(self.sessions.cold_lines(slot).service_timeout_class);
+        if timeout_ms(wanted) >= current_ms {
+            return None;
+        }
+        let idle_ms = u64::from(self.sessions.hot(slot).idle_ms(now.wrapping_ms_u32()));
+        let class_before = |since: Now| self.sessions.class_before_lengthenings(slot, since, now);
+        let earlier: TimeoutClassId = match restored_period {
+            Some(period) if idle_ms < now.ms_since(period.start) => wanted,
+            // A finished query has no connection to lose, and no next packet that would correct its timeout.
+            _ if self.is_single_exchange(slot) => class_before(Now(0))?,
+            period => class_before(period?.end)?,
+        };
+        (timeout_ms(earlier) < current_ms)
+            .then(|| std::cmp::max_by_key(earlier, wanted, |it| timeout_ms(*it)))
+    }
+}
+
+/// Returns the timeout class that the session has in its current state, if the class of its service is `service`.
+#[inline(always)]
+pub(in crate::engine) fn timeout_class_in_state(
+    sessions: &Sessions,
+    slot: SlotId,
+    policy: &Policy,
+    service: TimeoutClassId,
+) -> TimeoutClassId {
+    let hot = sessions.hot(slot);
+    let class: TimeoutClassId = if hot.protocol == proto::TCP {
+        let flags = sessions.cold_lines(slot).tracking_by_direction.map(|f| f.tcp_tracking_flags);
+        tcp_timeout_class(policy.tcp(), tcp::derive_state_ignoring_rst(flags[0], flags[1]), service)
+    } else if is_icmp(hot.protocol) && State::from_u8(hot.connection_state) == State::Replied {
+        policy.answered_icmp_timeout_class(service)
+    } else {
+        service
+    };
+    policy.class_with_ageout_cutoff(class, service)
 }
 
 /// Returns a function that looks up the session's destination address after destination NAT.

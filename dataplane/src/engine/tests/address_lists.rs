@@ -140,7 +140,8 @@ fn dry_run_matches_retired_addresses() {
     let mut lab = lab_with_connection();
     lab.set_address_lists(server_in(&[], &["cdn"]));
     let (state, mut result) = (&lab.engine.shard_state, PolicyDryRunResult::default());
-    state.inspector().dry_run_policy(0, u32::MAX, state.policy().unwrap(), lab.now, &mut result);
+    let policy = state.policy().unwrap();
+    state.inspector().dry_run_policy(0, u32::MAX, policy, policy.contents_hash(), lab.now, &mut result);
     assert_eq!((result.permitted_sessions, result.sessions_to_end_by_rule.len()), (1, 0));
 }
 

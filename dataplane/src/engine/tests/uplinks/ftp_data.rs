@@ -6,7 +6,7 @@ use super::*;
 const PASSIVE_REPLY: &str = "229 Entering Extended Passive Mode (|||50000|)\r\n";
 
 /// Sends the server's announcement of data port 50000, and opens the data connection.
-fn open_passive_transfer(site: &mut Site, control: &Flow) -> Flow {
+pub(super) fn open_passive_transfer(site: &mut Site, control: &Flow) -> Flow {
     let announcement = frames::transport(&control.received.reversed(), ACK, (5001, 1001), PASSIVE_REPLY);
     site.send(control.to, announcement).unwrap();
     site.open(control.from, Tuple { src_port: 6000, dst_port: 50_000, ..control.sent })

@@ -14,6 +14,7 @@ mod nat64;
 mod network;
 mod offload;
 mod pinning;
+mod previews;
 mod replicas;
 mod reply_to;
 mod same_ports;

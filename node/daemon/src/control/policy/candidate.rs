@@ -10,6 +10,7 @@ use crate::control::http::json_lines::{ChunkSender, encode_line, stream_lines};
 use crate::control::sessions::watch::{subscribe_all_nodes, too_many_watchers_error};
 use crate::member_client::ResponseLines;
 use crate::node::Node;
+use crate::policy::ActivePolicy;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -17,8 +18,10 @@ use std::time::Duration;
 use tidegate_api::{CandidateLine, CandidateRequest, FlowRecord, WatchLine, WatchedFlows};
 use tidegate_config::policy::check_at_current_time;
 use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
-use tidegate_dataplane::names::{NameRegistry, ZoneId};
-use tidegate_rules::{Action, Flow, Policy, PolicyDecision, TimedRules};
+use tidegate_dataplane::engine::{Engine, FlowPreview, PreviewVerdict, StartedFlow, Surroundings};
+use tidegate_dataplane::names::NameRegistry;
+use tidegate_dataplane::route::{PortId, RouteSnapshot, TUNNEL_PORT};
+use tidegate_rules::PolicyFile;
 use tidegate_sync_net::blocking::run_blocking;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -36,7 +39,9 @@ pub(in crate::control) async fn watch(
     let parsed = parsed.ok_or_else(|| {
         ApiError::usage(format!("{file}: the policy has errors")).with_diagnostics(diagnostics)
     })?;
-    let (policy, names) = compile_candidate(&node, parsed)?;
+    let ask = |engine: &mut Engine, _| engine.shard_state.surroundings();
+    let surroundings: Surroundings = node.core.workers.run_on_all(ask).await.0.pop().unwrap_or_default().1;
+    let comparison: Comparison = Comparison::new(&node, &parsed, &surroundings)?;
     let mut flows = subscribe_all_nodes(&node).await;
     let first_line = flows.next_line().await.map_err(ApiError::unreachable)?.unwrap_or_default();
     let (nodes, unanswered_nodes) = match serde_json::from_slice(&first_line) {
@@ -48,8 +53,9 @@ pub(in crate::control) async fn watch(
     }
     let first_line = CandidateLine::Watching { nodes, unanswered_nodes };
     let candidate = CandidateEvaluator {
-        policy,
-        names,
+        file: parsed,
+        surroundings,
+        comparison,
         unsent_flow_counters: WatchedFlows::default(),
         rules_with_new_denial_reported: BTreeSet::new(),
     };
@@ -60,10 +66,48 @@ pub(in crate::control) async fn watch(
     }))
 }
 
+/// The candidate beside one active policy. Another active policy may give new IDs to the zones in the routes.
+struct Comparison {
+    active: Option<Arc<ActivePolicy>>,
+    names: NameRegistry,
+    /// `None` without an active policy.
+    preview: Option<FlowPreview>,
+}
+
+impl Comparison {
+    fn new(node: &Node, file: &PolicyFile, surroundings: &Surroundings) -> Result<Comparison, ApiError> {
+        let active: Option<Arc<ActivePolicy>> = node.core.policy.active_policy();
+        let (candidate, names) = compile_candidate(node, file.clone())?;
+        let preview = active
+            .as_ref()
+            .map(|it| FlowPreview::new(&it.policy, &candidate, &current_routes(node), surroundings));
+        let preview = preview.transpose().map_err(|error| ApiError::degraded(error.to_string()))?;
+        Ok(Comparison { active, names, preview })
+    }
+
+    fn is_outdated(&self, node: &Node) -> bool {
+        self.active.as_ref().map(Arc::as_ptr) != node.core.policy.active_policy().as_ref().map(Arc::as_ptr)
+    }
+
+    /// Judges a flow with the current time, lists and routes. It has started only a moment ago, and the time in its
+    /// record is that of one node's clock, not the agreed time.
+    fn judge(&mut self, node: &Node, flow: &FlowRecord) -> Option<PreviewVerdict> {
+        let (routes, preview) = (current_routes(node), self.preview.as_mut()?);
+        let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
+        preview.update(node.core.time_for_queries(), &lists, &routes);
+        preview.judge(&started_flow(flow, &self.names, &routes)?)
+    }
+}
+
+fn current_routes(node: &Node) -> Arc<RouteSnapshot> {
+    node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone()
+}
+
 /// A candidate policy that is evaluated against new flows.
 struct CandidateEvaluator {
-    policy: Arc<Policy>,
-    names: NameRegistry,
+    file: PolicyFile,
+    surroundings: Surroundings,
+    comparison: Comparison,
     /// Counters that have not been sent to the client yet.
     unsent_flow_counters: WatchedFlows,
     /// Rules of the active policy for which a flow that the candidate denies has already been reported.
@@ -118,69 +162,62 @@ impl CandidateEvaluator {
     }
 
     fn evaluate_flow(&mut self, node: &Node, flow: Box<FlowRecord>) -> Option<CandidateLine> {
-        let tuple = post_dnat_tuple(&flow)?;
-        // Skip flows that no active rule permits, such as ALG data connections. They depend on their control
-        // connection, which is evaluated.
-        let active_policy = node.core.policy.active_policy()?;
-        policy_decision(&active_policy.policy, &node.core.policy.name_registry(), &flow, &tuple)
-            .filter(|it| it.action == Action::Permit)?;
-        self.unsent_flow_counters.evaluated_flows += 1;
-        let decision = policy_decision(&self.policy, &self.names, &flow, &tuple);
-        if decision.is_some_and(|it| it.action == Action::Permit) {
-            return None;
+        if self.comparison.is_outdated(node) {
+            let Ok(comparison) = Comparison::new(node, &self.file, &self.surroundings) else {
+                self.unsent_flow_counters.skipped_events += 1;
+                return None;
+            };
+            self.comparison = comparison;
         }
+        let verdict: PreviewVerdict = self.comparison.judge(node, &flow)?;
+        self.unsent_flow_counters.evaluated_flows += 1;
+        let (rule, drop_reason) = match verdict {
+            PreviewVerdict::Permitted => return None,
+            PreviewVerdict::Denied(rule) => (rule, None),
+            PreviewVerdict::Dropped(reason) => (None, Some(reason)),
+        };
         self.unsent_flow_counters.denied_flows += 1;
         *self.unsent_flow_counters.denied_flows_by_rule.entry(flow.policy_rule.clone()).or_default() += 1;
         if !self.rules_with_new_denial_reported.insert(flow.policy_rule.clone()) {
             return None;
         }
-        let denying_rule =
-            decision.and_then(|it| it.rule).map_or("default", |rule| self.names.rule_name(rule)).to_owned();
         Some(CandidateLine::FlowWouldBeDenied {
             permitting_rule: flow.policy_rule.clone(),
-            denying_rule,
+            denying_rule: rule.map_or("default", |rule| self.comparison.names.rule_name(rule)).to_owned(),
+            drop_reason: drop_reason.map(|reason| reason.name().to_owned()),
             flow,
         })
     }
 }
 
-/// Evaluates `policy` for a flow whose [`post_dnat_tuple`] is `tuple`. Returns `None` if a zone of the flow is
-/// unknown.
-fn policy_decision(
-    policy: &Policy,
-    names: &NameRegistry,
-    flow: &FlowRecord,
-    tuple: &Tuple,
-) -> Option<PolicyDecision> {
-    let from: ZoneId = names.find_zone(&flow.from_zone)?;
-    let to: ZoneId = names.find_zone(&flow.to_zone)?;
-    let received = Tuple {
-        dst: flow.destination.parse::<IpAddr>().ok()?.into(),
-        dst_port: flow.destination_port.unwrap_or(tuple.dst_port),
-        ..*tuple
-    };
-    let translated: Flow<'_> = Flow::translated([from, to], &received, tuple);
-    // A flow record does not show IPv6 prefix translation. Like the dataplane when it re-evaluates a session,
-    // assume that a destination with a translated prefix in the ingress zone was reached through that prefix.
-    let is_dnat: bool = translated.is_dnat
-        || (!tuple.dst.is_v4()
-            && policy.nat_rules().is_some_and(|nat| nat.prefix_nat_to_public(from, tuple.dst).is_some()));
-    Some(policy.evaluate_with_timed_rules(Flow { is_dnat, ..translated }, TimedRules::Active))
-}
-
-/// Returns the tuple that rules match on, with the server's real address and port after NAT64 and destination NAT.
-fn post_dnat_tuple(flow: &FlowRecord) -> Option<Tuple> {
+/// Converts a record to this node's IDs. Returns `None` if a zone of the flow is unknown.
+fn started_flow(flow: &FlowRecord, names: &NameRegistry, routes: &RouteSnapshot) -> Option<StartedFlow> {
     let parse_address = |text: &str| text.parse::<IpAddr>().ok().map(Into::into);
-    let is_icmp = matches!(flow.protocol_number, proto::ICMP | proto::ICMPV6);
-    let port = flow.nat_destination_port.or(flow.destination_port);
+    let is_icmp: bool = matches!(flow.protocol_number, proto::ICMP | proto::ICMPV6);
+    let port = |port: Option<u16>| if is_icmp { ICMP_ECHO_PSEUDO_PORT } else { port.unwrap_or_default() };
     let tuple = Tuple {
         src: parse_address(&flow.source)?,
-        dst: parse_address(flow.nat_destination.as_ref().unwrap_or(&flow.destination))?,
+        dst: parse_address(&flow.destination)?,
         src_port: flow.source_port.unwrap_or_default(),
-        dst_port: if is_icmp { ICMP_ECHO_PSEUDO_PORT } else { port.unwrap_or_default() },
+        dst_port: port(flow.destination_port),
         protocol: flow.protocol_number,
     };
-    Some(if tuple.is_nat64() { tuple.with_embedded_destination() } else { tuple })
+    let real = Tuple {
+        dst: flow.nat_destination.as_deref().map_or(Some(tuple.dst), parse_address)?,
+        dst_port: port(flow.nat_destination_port.or(flow.destination_port)),
+        ..tuple
+    };
+    let ingress: Option<PortId> = flow.ingress_port.as_deref().and_then(|name| match name {
+        "tunnel" => Some(TUNNEL_PORT),
+        _ => routes.ports().find(|port| *port.name == *name).map(|port| port.id),
+    });
+    Some(StartedFlow {
+        ingress,
+        zones: [names.find_zone(&flow.from_zone)?, names.find_zone(&flow.to_zone)?],
+        tuple,
+        real: if real.is_nat64() { real.with_embedded_destination() } else { real },
+        is_alg_child: flow.opened_by_alg == Some(true),
+    })
 }
 
 #[cfg(test)]
@@ -192,21 +229,24 @@ mod tests {
     /// or matches other flows, such as those with NAT64 alone.
     #[test]
     fn translated_rule_matches_dnat_flows() {
-        let text = format!(
-            "{}translated = true\n[[static_nat]]\nname = \"office\"\nzone = \"outside\"\n\
-             outside = \"2001:db8:1::/48\"\ninside = \"fd00:1::/48\"\n",
-            fake::PERMIT_POLICY
-        );
-        let file = check_at_current_time("policy.toml", &text).1.unwrap();
-        let mut names = NameRegistry::default();
-        let policy = tidegate_rules::compile(&file, 0, &mut names).unwrap();
+        let nat = "[[static_nat]]\nname = 'office'\nzone = 'outside'\noutside = '2001:db8:1::/48'\n\
+                   inside = 'fd00:1::/48'\n[[nat64]]\nname = 'all'\nfrom = 'outside'\naddress = 'interface'\n";
+        let (mut names, routes) = (NameRegistry::default(), Arc::new(RouteSnapshot::empty()));
+        let [active, candidate] = ["", "translated = true\n"].map(|key| {
+            let (diagnostics, file) =
+                check_at_current_time("policy.toml", &format!("{}{key}{nat}", fake::PERMIT_POLICY));
+            tidegate_rules::compile(&file.unwrap_or_else(|| panic!("{diagnostics:?}")), 0, &mut names)
+                .unwrap()
+        });
+        let preview = FlowPreview::new(&active, &candidate, &routes, &Surroundings::default()).unwrap();
+        let (permitted, denied) = (PreviewVerdict::Permitted, PreviewVerdict::Denied(None));
         for (source, destination, nat_destination, expected) in [
-            ("198.51.100.1", "192.0.2.1", Some("10.0.0.5"), Action::Permit),
-            ("198.51.100.1", "10.0.0.5", None, Action::Deny),
-            ("2001:db8:2::1", "fd00:1::5", None, Action::Permit),
-            ("2001:db8:2::1", "fd00:2::5", None, Action::Deny),
-            ("2001:db8:2::1", "64:ff9b::c000:201", Some("10.0.0.5"), Action::Permit),
-            ("2001:db8:2::1", "64:ff9b::c000:201", Some("192.0.2.1"), Action::Deny),
+            ("198.51.100.1", "192.0.2.1", Some("10.0.0.5"), permitted),
+            ("198.51.100.1", "10.0.0.5", None, denied),
+            ("2001:db8:2::1", "fd00:1::5", None, permitted),
+            ("2001:db8:2::1", "fd00:2::5", None, denied),
+            ("2001:db8:2::1", "64:ff9b::c000:201", Some("10.0.0.5"), permitted),
+            ("2001:db8:2::1", "64:ff9b::c000:201", Some("192.0.2.1"), denied),
         ] {
             let flow = FlowRecord {
                 protocol_number: proto::TCP,
@@ -219,9 +259,9 @@ mod tests {
                 to_zone: "inside".to_owned(),
                 ..FlowRecord::default()
             };
-            let tuple = post_dnat_tuple(&flow).unwrap();
-            let decision = policy_decision(&policy, &names, &flow, &tuple).unwrap();
-            assert_eq!(decision.action, expected, "{destination}");
+            let judge = |flow: &FlowRecord| preview.judge(&started_flow(flow, &names, &routes).unwrap());
+            assert_eq!(judge(&flow), Some(expected), "{destination}");
+            assert_eq!(judge(&FlowRecord { opened_by_alg: Some(true), ..flow }), None);
         }
     }
 }

@@ -28,7 +28,7 @@ async fn collect_local_rule_usage(node: &Node) -> (RuleUsageByName, Vec<u16>) {
     };
     let ((usage, mut unanswered_workers), (live_sessions, unscanned_workers)) = tokio::join!(
         node.rule_usage.rule_usage_and_unresponsive_workers(&node.core),
-        dry_run_on_local_sessions(node, &active_policy.policy)
+        dry_run_on_local_sessions(node, &active_policy.policy, active_policy.policy.contents_hash())
     );
     unanswered_workers.extend(unscanned_workers);
     unanswered_workers.sort_unstable();

@@ -7,7 +7,7 @@ pub(in crate::control) mod key_check;
 mod lockout_check;
 mod virtual_mac_check;
 
-use super::dry_run::compute_policy_effect;
+use super::dry_run::{compute_policy_effect, count_expiring_sessions};
 use super::peers::{active_records, omit_revoked, updated_records_of};
 use crate::cluster::INTERFACE_ADDRESS_NAT_ERROR;
 use crate::cluster::confirmation::members_behind;
@@ -252,8 +252,9 @@ pub(in crate::control) async fn apply(
         let active =
             state.policy.active_revision().map(|r| (r.number, r.text.as_deref().unwrap_or_default()));
         let preview = build_dry_run_response(active, &file, &text, warnings);
+        let decrypted: Arc<str> = decrypt_policy_secrets(&cluster, &text);
         return Ok(PolicyChangeResponse {
-            effect_on_sessions: compute_policy_effect(&node, new_policy).await?,
+            effect_on_sessions: compute_policy_effect(&node, new_policy, &decrypted).await?,
             // A change of only the peer records has no diff, but creates a revision.
             unchanged: active.is_some_and(|(_, active)| *active == *text),
             ..preview
@@ -263,6 +264,8 @@ pub(in crate::control) async fn apply(
     let base = resolve_base_revision(&state, expected_base)?;
     let text = prepare(&state)?;
     warnings.extend(unconfirmed_revision_warning(&state, &file, &text).filter(|_| confirm_timeout.is_none()));
+    let expiring: Option<u64> =
+        count_expiring_sessions(&node, new_policy, &decrypt_policy_secrets(&cluster, &text)).await;
     let command = match comment {
         None => Command::ApplyPolicy { base_revision: base, text: text.clone(), confirm_timeout },
         Some(comment) => Command::ApplyCommentedPolicy {
@@ -273,7 +276,7 @@ pub(in crate::control) async fn apply(
         },
     };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
-    respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
+    respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text, expiring).await
 }
 
 fn validate_comment(cluster: &LocalClusterMember, comment: &str) -> Result<(), ApiError> {
@@ -320,7 +323,10 @@ async fn dry_run_standalone(node: &Arc<Node>, request: ApplyRequest) -> ApiResul
     check_management_lockout(node, &new_policy, yes).await?;
     diagnostics.extend(check_wireguard_key(node, &file, &text, &new_policy, yes).await?);
     let preview = build_dry_run_response(active, &file, &text, diagnostics);
-    Ok(PolicyChangeResponse { effect_on_sessions: compute_policy_effect(node, new_policy).await?, ..preview })
+    Ok(PolicyChangeResponse {
+        effect_on_sessions: compute_policy_effect(node, new_policy, &text).await?,
+        ..preview
+    })
 }
 
 /// Builds the dry-run response, including the diff. `active` is the number and text of the active revision.
@@ -382,6 +388,7 @@ pub(in crate::control) async fn rollback(
     });
     check_cluster_format_supports_key(&cluster, new_policy.key_needing_newest_format.as_ref())?;
     warnings.extend(check_against_nodes(&node, &name, &decrypted, &new_policy, yes).await?);
+    let expiring: Option<u64> = count_expiring_sessions(&node, new_policy, &decrypted).await;
     let command = match amended {
         None => Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout },
         Some(text) if state.format < Format::FIRST_WITH_REVISION_COMMENTS => {
@@ -395,7 +402,7 @@ pub(in crate::control) async fn rollback(
         },
     };
     let outcome = require_proposal_accepted(cluster.propose(command, &by, PROPOSAL_TIMEOUT).await?)?;
-    respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text).await
+    respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text, expiring).await
 }
 
 /// Returns the text that a rollback to `revision` must commit in place of its `text`, if keys have been revoked
@@ -472,6 +479,7 @@ async fn respond_with_diff_after_enforcement(
     warnings: Vec<Diagnostic>,
     before: &Arc<ClusterState>,
     text: Arc<str>,
+    expiring_sessions: Option<u64>,
 ) -> ApiResult<PolicyChangeResponse> {
     let Outcome::ActiveRevision { number, unchanged: false } = outcome else {
         return respond_for_existing_revision(cluster, outcome, warnings).await;
@@ -484,7 +492,12 @@ async fn respond_with_diff_after_enforcement(
     });
     let applied = respond_after_enforcement(cluster, outcome, warnings).await?;
     let previous_revision = before.policy.active_revision().map(|r| r.number);
-    Ok(PolicyChangeResponse { previous_revision, diff: diff_task.await.ok().flatten(), ..applied })
+    Ok(PolicyChangeResponse {
+        previous_revision,
+        diff: diff_task.await.ok().flatten(),
+        expiring_sessions,
+        ..applied
+    })
 }
 
 /// Like `respond_after_enforcement`, for a change that creates no revision, such as a confirmation. A node may
