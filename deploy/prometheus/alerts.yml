@@ -216,6 +216,17 @@ groups:
           summary: "{{ $labels.job }}: address list {{ $labels.list }} has stopped updating"
           description: "Rules may match outdated addresses. See docs/operating/alerts.md#tidegatelistoutdated"
 
+      - alert: TidegateLogRecordsLost
+        ## `tidegate status` on the node names the syslog server or IPFIX collector. Check that it is running, and
+        ## raise its `rate_per_s` or log fewer sessions. See [Rate limits and lost
+        ## records](logs.md#rate-limits-and-lost-records).
+        expr: tidegate_condition{code="log_records_lost"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has discarded records of sessions"
+          description: "The session log is incomplete. See docs/operating/alerts.md#tidegatelogrecordslost"
+
       - alert: TidegateNotProven
         ## No [drill](drills.md) has passed in the last 90 days. Run `tidegate drill run switchover`, which
         ## breaks no connections.

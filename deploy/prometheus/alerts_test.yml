@@ -331,3 +331,20 @@ tests:
             exp_annotations:
               summary: "fw-1: uplink cable (IPv4) is down"
               description: The node cannot reach the Internet through this provider. See docs/operating/alerts.md#tidegateuplinkdown
+
+  # The queue of fw-1 overflowed once. fw-2 faces a scan, and discards only denials.
+  - name: lost records of sessions
+    interval: 1m
+    input_series:
+      - {series: 'tidegate_condition{instance="fw-1", code="log_records_lost", severity="note"}', values: '1x10 stale'}
+      - {series: 'tidegate_condition{instance="fw-2", code="standalone", severity="note"}', values: '1x15'}
+      - {series: 'tidegate_log_records_total{instance="fw-2", target="stderr", result="left_out"}', values: '0+9000x15'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TidegateLogRecordsLost
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: fw-1, code: log_records_lost}
+            exp_annotations:
+              summary: fw-1 has discarded records of sessions
+              description: The session log is incomplete. See docs/operating/alerts.md#tidegatelogrecordslost
+      - {eval_time: 12m, alertname: TidegateLogRecordsLost}

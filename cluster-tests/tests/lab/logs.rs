@@ -322,9 +322,29 @@ fn scan_costs_no_record_of_permitted_connections() {
     });
 }
 
-/// Fails if an unreachable log server delays flows, or if its records accumulate in memory.
+/// At its rate, the server would need minutes. Fails if records beyond the rate are discarded, or lost at a clean stop.
 #[lab_test]
-fn unreachable_syslog_server_only_loses_records() {
+fn backlog_is_sent_before_a_stop() {
+    const FLOWS: u16 = 1_000;
+    let lab = logging_lab("logstop", "tcp", 5);
+    let listener = lab.node().run(|| TcpListener::bind(SYSLOG_ADDRESS)).unwrap().unwrap();
+    let server = lab.server_v4(7);
+    let _echo = UdpEcho::start(&lab.server(), server).unwrap();
+    let mut syslog = listener.accept().unwrap().0;
+    syslog.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    assert_eq!(lab.count_answered_flows(server, 10_000..10_000 + FLOWS), usize::from(FLOWS));
+    let reader = std::thread::spawn(move || {
+        let messages = std::iter::repeat_with(|| read_framed_message(&mut syslog));
+        let is_start = |it: &SyslogMessage| it.id == "SESSION_CREATE" && it.fields["destination_port"] == "7";
+        messages.filter(is_start).take(FLOWS.into()).count()
+    });
+    assert_eq!(lab.member(1).terminate().unwrap(), Some(0));
+    assert_eq!(reader.join().unwrap(), usize::from(FLOWS));
+}
+
+/// Fails if an unreachable log server delays flows, or if its waiting records are lost or take much memory.
+#[lab_test]
+fn unreachable_syslog_server_only_delays_records() {
     const FLOWS: u16 = 5_000;
     let lab = logging_lab("logdead", "tcp", 100_000);
     let server = lab.server_v4(7);
@@ -336,14 +356,12 @@ fn unreachable_syslog_server_only_loses_records() {
     let before_kib = memory_kib(pid, "RssAnon").unwrap();
     assert_eq!(open_flows(20_000, FLOWS), usize::from(FLOWS));
     let grown_kib = memory_kib(pid, "RssAnon").unwrap().saturating_sub(before_kib);
-    assert!(grown_kib < 2_048, "the daemon grew by {grown_kib} KiB");
+    // Each record may take 512 bytes in the ring and the backlog. The first flows add only their ends.
+    assert!(grown_kib < u64::from(2 * FLOWS + 2_000) / 2, "the daemon grew by {grown_kib} KiB");
     let count = |result| {
         let labels = [("target", "tcp:127.0.0.1:5514"), ("result", result)];
         lab.metrics().unwrap().sum("tidegate_log_records_total", &labels).unwrap()
     };
-    // Expect one creation record per flow, minus those that may still be queued. The counter can lag behind
-    // the traffic.
-    let min_records = f64::from(FLOWS + 2_000 - 1_100);
-    wait_until("every record is left out", || count("left_out") >= min_records);
+    assert_eq!(count("left_out"), 0.0);
     assert_eq!(count("sent"), 0.0);
 }

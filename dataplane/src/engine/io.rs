@@ -149,6 +149,8 @@ pub struct RefusedFlow {
     pub action: tidegate_rules::Action,
     /// The tuple of the refused packet, before destination NAT.
     pub tuple: Tuple,
+    /// The sender of the packet, if it is known.
+    pub source_mac: Option<crate::addr::Mac>,
     /// The tuple after NAT64 and destination NAT, if it differs.
     pub post_dnat_tuple: Option<Tuple>,
     /// The ingress zone and the intended egress zone.
@@ -161,6 +163,8 @@ pub struct RefusedFlow {
     pub application: AppId,
     /// IP length of the packet.
     pub ip_len: u16,
+    /// True if the flow was logged before, and has continued since.
+    pub is_repeat: bool,
 }
 
 /// Length of the largest frame in the outbox, in bytes. Only a jumbo frame that the engine translates or

@@ -190,7 +190,8 @@ tidegate_policy::table_keys! {
             "kern", "user", "mail", "daemon", "auth", "syslog", "lpr", "news", "uucp", "cron", "authpriv",
             "ftp", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7",
         ]), Literal(r#""local0""#);
-        /// Maximum number of records per second to this server.
+        /// Maximum number of records per second to this server. Further records
+        /// [wait in a queue](../operating/logs.md#rate-limits-and-lost-records).
         "rate_per_s": Integer(1, 100_000), Literal("1000");
         /// IANA private enterprise number, which appears in each record's structured data ID as
         /// `tidegate@NUMBER`. The default number is reserved for documentation (RFC 5612). If your

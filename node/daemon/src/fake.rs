@@ -22,7 +22,7 @@ use crate::redundancy::RedundancyState;
 use crate::redundancy::accepted_differences::AcceptedReadinessDifferences;
 use crate::replication::{NodeReplicationState, SharedEngineParams};
 use crate::telemetry::flowlog;
-use crate::telemetry::flowlog::{EventRingSender, FlowLogs, WallClockConverter, WatcherRegistry};
+use crate::telemetry::flowlog::{EventRingSender, FlowLogs, WatcherRegistry};
 use crate::telemetry::limits::LimitReporter;
 use crate::telemetry::load_history::LoadHistory;
 use crate::telemetry::rule_usage::RuleUsageStore;
@@ -138,7 +138,7 @@ impl FakeWorkers {
             capacity,
             hung,
             UptimeClock::start(time_since_system_boot),
-            flowlog::create_event_rings(workers).0,
+            flowlog::create_event_rings(workers, false).0,
         )
     }
 
@@ -286,10 +286,11 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
     let config = tidegate_config::parse(&dir.join("node.toml"), text).unwrap();
     let policy = Arc::new(PolicyStore::new(config.policy.clone()));
     let active_policy = policy.load_and_activate(|_, _| Ok(())).unwrap();
-    let (kernel, kernel_mirror) = KernelMirror::new(NodeCore::port_bindings(&config, Some(&active_policy)));
+    let (kernel, kernel_mirror) =
+        KernelMirror::new(NodeCore::port_bindings(&config, Some(&active_policy.policy)));
     let (neighbour_resolver, _) = NeighbourResolver::new(kernel_mirror.subscribe_updates());
     let clock = UptimeClock::start(time_since_system_boot);
-    let (event_senders, event_receiver) = flowlog::create_event_rings(workers);
+    let (event_senders, event_receiver) = flowlog::create_event_rings(workers, false);
     let fake = FakeWorkers::start_with_events(workers, capacity, hung, clock, event_senders);
     let workers = NodeWorkers::new(Arc::new(fake));
     let mut tasks = JoinSet::new();
@@ -316,13 +317,8 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
     );
     tasks.spawn(async move { update_sender.closed().await });
     let session_watchers = WatcherRegistry::new(workers.clone(), false);
-    let logs = Arc::new(FlowLogs::start(&config, &kernel_mirror, &mut tasks));
-    tasks.spawn(event_receiver.run_drain_loop(
-        session_watchers.clone(),
-        logs.clone(),
-        policy.clone(),
-        WallClockConverter { engine_clock: clock },
-    ));
+    let logs = Arc::new(FlowLogs::start(&config, &kernel_mirror, clock, &mut tasks));
+    tasks.spawn(event_receiver.run_drain_loop(session_watchers.clone(), logs.clone(), policy.clone()));
     let engine_params = SharedEngineParams { incarnation: 1, hash_key: [1, 2], clock };
     let journal = EventJournal::open(&config.cluster.state_directory);
     let drills = DrillCoordinatorState::new(&config.cluster.state_directory);
@@ -405,14 +401,23 @@ pub(crate) fn build_node(dir: &Path, workers: u16, capacity: u32, hung: &[u16]) 
 
 /// Creates `flows` UDP sessions, 10.0.a.b:1024+n -> 10.1.0.2:53, each on the worker that owns its shard.
 pub(crate) async fn create_udp_sessions(node: &Node, flows: u32) {
+    // A single command for a large table could time out.
+    for first in (0..flows.max(1)).step_by(4_096) {
+        create_numbered_udp_sessions(node, first, flows.min(first + 4_096)).await;
+    }
+}
+
+async fn create_numbered_udp_sessions(node: &Node, first: u32, end: u32) {
     let policy = node.core.policy.active_policy().unwrap().policy.clone();
     let (_, unresponsive) = node
         .core
         .workers
         .run_on_all(move |engine, now| {
-            engine.shard_state.set_routes(Arc::new(route_snapshot()));
-            engine.set_policy(policy);
-            let flow_numbers: Vec<u32> = (0..flows).collect();
+            if first == 0 {
+                engine.shard_state.set_routes(Arc::new(route_snapshot()));
+                engine.set_policy(policy);
+            }
+            let flow_numbers: Vec<u32> = (first..end).collect();
             for batch in flow_numbers.chunks(BATCH_MAX) {
                 let mut frames: Vec<FrameBuffer> =
                     batch.iter().map(|n| FrameBuffer::new(PortId(0), udp_frame(*n))).collect();
@@ -420,7 +425,7 @@ pub(crate) async fn create_udp_sessions(node: &Node, flows: u32) {
             }
         })
         .await;
-    assert!(unresponsive.is_empty() || flows == 0);
+    assert!(unresponsive.is_empty() || end == 0);
 }
 
 /// Creates one TCP session by sending its SYN: 10.0.1.9:50000 -> 10.1.0.2:22.

@@ -227,6 +227,11 @@ pub enum Condition {
     VpnGateway(String),
     /// The daemon cannot write its log.
     LogOutputFailed(String),
+    /// Records of sessions or tunnels for a syslog server or an IPFIX collector were
+    /// [discarded](../operating/logs.md#rate-limits-and-lost-records) in the last ten minutes.
+    LogRecordsLost {
+        target: String,
+    },
     /// A syslog server is unreachable.
     SyslogUnreachable {
         server: String,
@@ -747,6 +752,13 @@ impl Condition {
             Self::LogOutputFailed(text) => {
                 reported("log_output_failed", Warning, Nothing, text, "check the program that reads the log")
             }
+            Self::LogRecordsLost { target } => own(
+                "log_records_lost",
+                Note,
+                Nothing,
+                &format!("session records for {target} were discarded in the last 10 minutes"),
+                "check that the server keeps up, and raise its `rate_per_s` or log fewer sessions",
+            ),
             Self::SyslogUnreachable { server, error } => own(
                 "syslog_unreachable",
                 Note,

@@ -76,6 +76,7 @@ mod tests {
         let table = [
             (vec![], [true, true, true]),
             (vec![ConfigEdited { file: text() }, BondMemberDown { interface: text() }], [true, true, true]),
+            (vec![LogRecordsLost { target: text() }], [true, true, true]),
             (vec![SyslogUnreachable { server: text(), error: text() }, Standalone], [true, true, true]),
             (vec![LimitRefusesFlows(text()), TableFull, Standalone], [false, true, true]),
             (vec![WorkerDead(0), Alone], [false, false, false]),

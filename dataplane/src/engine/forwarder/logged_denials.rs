@@ -18,6 +18,14 @@ struct Entry {
     logged_at_ms: u32,
 }
 
+/// The kind of log record that a denial gets.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum DenialRecord {
+    First,
+    /// The tuple has been denied again since its last record, which the log may have discarded.
+    Repeat,
+}
+
 /// A table of 65,536 tuples. If it is full, a new tuple is still logged, and replaces the oldest one of its bucket that
 /// has not repeated. A scan therefore does not make the table forget a stream.
 pub(super) struct LoggedDenials(Vec<[Entry; ENTRIES_PER_BUCKET]>);
@@ -29,25 +37,31 @@ impl Default for LoggedDenials {
 }
 
 impl LoggedDenials {
-    /// Records a denial of the tuple with this keyed hash. Returns true if the denial is to be logged.
-    pub(super) fn record(&mut self, hash: u64, now: Now) -> bool {
+    /// Records a denial of the tuple with this keyed hash. Returns `None` if the denial is not to be logged.
+    pub(super) fn record(&mut self, hash: u64, now: Now) -> Option<DenialRecord> {
         let (tag, now_ms) = ((hash >> 32) as u32 & !HAS_REPEATED | IN_USE, now.wrapping_ms_u32());
         let bucket: &mut [Entry; ENTRIES_PER_BUCKET] = &mut self.0[hash as usize % BUCKETS];
         let age_ms = |entry: &Entry| now_ms.wrapping_sub(entry.logged_at_ms);
         let is_recent = |entry: &Entry| entry.tag != 0 && age_ms(entry) < REPEAT_INTERVAL_MS;
-        if let Some(entry) = bucket.iter_mut().find(|it| it.tag & !HAS_REPEATED == tag && is_recent(it)) {
-            entry.tag |= HAS_REPEATED;
-            return false;
+        if let Some(entry) = bucket.iter_mut().find(|it| it.tag & !HAS_REPEATED == tag) {
+            if is_recent(entry) {
+                entry.tag |= HAS_REPEATED;
+                return None;
+            }
+            let has_continued: bool = entry.tag & HAS_REPEATED != 0 && age_ms(entry) < 2 * REPEAT_INTERVAL_MS;
+            *entry = Entry { tag, logged_at_ms: now_ms };
+            return Some(if has_continued { DenialRecord::Repeat } else { DenialRecord::First });
         }
         let replaced =
             bucket.iter_mut().max_by_key(|it| (!is_recent(it), it.tag & HAS_REPEATED == 0, age_ms(it)));
         replaced.into_iter().for_each(|entry| *entry = Entry { tag, logged_at_ms: now_ms });
-        true
+        Some(DenialRecord::First)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::DenialRecord::{First, Repeat};
     use super::*;
     use crate::splitmix;
 
@@ -59,12 +73,23 @@ mod tests {
         for ms in 0..25_000 {
             for _ in 0..30 {
                 scanned += 1;
-                assert!(denials.record(splitmix::finalize(scanned), Now(ms)));
+                assert_eq!(denials.record(splitmix::finalize(scanned), Now(ms)), Some(First));
             }
-            if ms >= 4_000 && ms % 100 == 0 && denials.record(splitmix::finalize(1), Now(ms)) {
-                stream_logged_at.push(ms);
+            if ms >= 4_000
+                && ms % 100 == 0
+                && let Some(record) = denials.record(splitmix::finalize(1), Now(ms))
+            {
+                stream_logged_at.push((ms, record));
             }
         }
-        assert_eq!(stream_logged_at, [4_000, 14_000, 24_000]);
+        assert_eq!(stream_logged_at, [(4_000, First), (14_000, Repeat), (24_000, Repeat)]);
+    }
+
+    /// Fails if a scan that comes round again gets the share of streams, with or without retransmissions.
+    #[test]
+    fn returning_scan_is_no_stream() {
+        let mut denials = LoggedDenials::default();
+        let records = [0, 15_000, 16_000, 60_000].map(|ms| denials.record(splitmix::finalize(1), Now(ms)));
+        assert_eq!(records, [Some(First), Some(First), None, Some(First)]);
     }
 }

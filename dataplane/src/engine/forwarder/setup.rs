@@ -12,6 +12,7 @@ use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::state::counters::{EngineCounters, ReversePathDrop};
+use crate::engine::forwarder::logged_denials::DenialRecord;
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
@@ -276,7 +277,7 @@ impl Forwarder {
         cold.packets_by_direction[Direction::Original] = 1;
         cold.bytes_by_direction[Direction::Original] = u64::from(ctx.packet.ip_len());
         cold.ingress_ports_plus_1[Direction::Original] = ctx.ingress_port.0 + 1;
-        state.reporter().report_session_created(slot);
+        state.report_session_created(slot, Some((ctx.ingress_port, frame.data())));
         // The gateway's node can tell a relayed packet's zone only from its session.
         let required_ack: SetupAck = if egress.is_relay { SetupAck::All } else { decision.setup_ack };
         if (required_ack != SetupAck::None || self.could_reply_open_session_on_peer(state, slot, egress.port))
@@ -319,8 +320,12 @@ impl Forwarder {
                 u64::from(decision.rule.map_or(u32::MAX, |it| it.0)) << 8 | decision.action as u64;
             state.sessions.hash(&key) ^ crate::splitmix::finalize(verdict << 1 | u64::from(is_low_to_high))
         };
-        if decision.should_log && self.logged_denials.record(tuple_hash(), now) {
+        if decision.should_log
+            && let Some(record) = self.logged_denials.record(tuple_hash(), now)
+        {
+            let source_mac = state.sender_mac(ctx.ingress_port, data);
             state.reporter().push_session_event(EngineEvent::Refused(RefusedFlow {
+                source_mac,
                 refused_at: now,
                 action: decision.action,
                 tuple: ctx.packet.tuple,
@@ -330,6 +335,7 @@ impl Forwarder {
                 rule: decision.rule,
                 application: decision.application,
                 ip_len: ctx.packet.ip_len(),
+                is_repeat: record == DenialRecord::Repeat,
             }));
         }
         Verdict::Drop(reason)

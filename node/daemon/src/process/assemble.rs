@@ -31,9 +31,7 @@ use crate::replication::{NodeReplicationState, SharedEngineParams};
 use crate::services;
 use crate::syn_cookie;
 use crate::telemetry::flowlog;
-use crate::telemetry::flowlog::{
-    EventReceiver, EventRingSender, FlowLogs, WallClockConverter, WatcherRegistry,
-};
+use crate::telemetry::flowlog::{EventReceiver, EventRingSender, FlowLogs, WatcherRegistry};
 use crate::telemetry::limits::LimitReporter;
 use crate::telemetry::load_history;
 use crate::telemetry::load_history::LoadHistory;
@@ -148,7 +146,8 @@ pub(crate) fn assemble_node(
     )?;
     let session_watchers: Arc<WatcherRegistry> =
         WatcherRegistry::new(dataplane.workers.clone(), config.exports_all_sessions());
-    let flow_logs: Arc<FlowLogs> = Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, tasks));
+    let flow_logs: Arc<FlowLogs> =
+        Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, dataplane.engine_params.clock, tasks));
     let update_delivery: UpdateDelivery = UpdateDelivery::start(
         &dataplane.workers,
         active_policy.map(|p| p.policy.clone()),
@@ -250,7 +249,7 @@ fn start_dataplane(
     let is_forwarding_node: bool = config.role == Role::Node;
     let clock: UptimeClock = UptimeClock::start(time_since_system_boot);
     let (mirror, mirror_handle): (KernelMirror, MirrorHandle) =
-        KernelMirror::new(NodeCore::port_bindings(config, active_policy));
+        KernelMirror::new(NodeCore::port_bindings(config, active_policy.map(|it| &*it.policy)));
     let kernel_mirror: KernelMirror = mirror.with_static_multicast_routes(config.multicast.clone());
     let (neighbour_resolver, resolver_task): (NeighbourResolver, _) =
         NeighbourResolver::new(mirror_handle.subscribe_updates());
@@ -261,8 +260,11 @@ fn start_dataplane(
         redundancy.clone(),
         limit_reporter,
     ));
-    let (event_senders, event_receiver): (Vec<EventRingSender>, EventReceiver) =
-        flowlog::create_event_rings(if is_forwarding_node { config.workers.worker_count } else { 0 });
+    let has_log_backlog: bool = !config.syslog.is_empty() || !config.ipfix.is_empty();
+    let (event_senders, event_receiver): (Vec<EventRingSender>, EventReceiver) = flowlog::create_event_rings(
+        if is_forwarding_node { config.workers.worker_count } else { 0 },
+        has_log_backlog,
+    );
     let engine_params: SharedEngineParams =
         SharedEngineParams { incarnation, hash_key: [rand::random(), rand::random()], clock };
     let fastpath: FastPathSetup = FastPathSetup::open(config, engine_params.hash_key);
@@ -330,12 +332,7 @@ fn spawn_dataplane_tasks(node: &Node, pending: DataplaneTaskInputs, tasks: &mut 
     tasks.spawn(
         pending
             .event_receiver
-            .run_drain_loop(
-                node.session_watchers.clone(),
-                node.flow_logs.clone(),
-                core.policy.clone(),
-                WallClockConverter { engine_clock: core.clock },
-            )
+            .run_drain_loop(node.session_watchers.clone(), node.flow_logs.clone(), core.policy.clone())
             .boxed(),
     );
     tasks.spawn(pending.kernel_mirror.run().boxed());

@@ -338,7 +338,7 @@ async fn run_daemon(
             let stop_reason = signals.wait_for_shutdown(&node, &mut tasks).await;
             // Let routers move traffic away while this node still forwards and replicates.
             withdraw_tx.send_replace(true);
-            OptionFuture::from(ready_file_task).await;
+            futures::future::join(OptionFuture::from(ready_file_task), node.flow_logs.flush_before_stop()).await;
             stop_reason
         } => stop_reason,
         () = replication::run_replication(node.core.clone(), node.replication.clone()) => TASK_EXITED_REASON,
@@ -452,6 +452,7 @@ async fn leave_and_save(node: &Node, incarnation: u32, is_clean: bool, tasks: &m
         tracing::warn!("timed out closing the cluster connections; the daemon is stopping anyway");
     }
     tasks.shutdown().await;
+    node.flow_logs.report_unsent_records();
     node.core.address_lists.merge_files_at_shutdown(SHUTDOWN_STEP_TIMEOUT).await;
     let (directory, is_member) =
         (&node.core.config.cluster.state_directory, node.core.membership.cluster().is_some());

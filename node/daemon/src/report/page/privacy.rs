@@ -33,7 +33,7 @@ pub(super) fn redact_event(event: EventInfo) -> EventInfo {
 /// Returns a condition's message, or only its name and remedy if the message contains host names.
 pub(super) fn redact_condition(condition: &ConditionInfo) -> String {
     match condition.code.as_str() {
-        code @ ("stale_host_names" | "syslog_unreachable") => {
+        code @ ("stale_host_names" | "syslog_unreachable" | "log_records_lost") => {
             format!("{}; {}", code.replace('_', " "), condition.remedy)
         }
         _ => condition.message.clone(),

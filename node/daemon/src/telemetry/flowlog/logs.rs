@@ -1,52 +1,90 @@
 //! Sends the records of rules with `log = true` to stderr as structured events, and to every configured
-//! syslog server and IPFIX collector. Each destination has its own rate limit.
+//! syslog server and IPFIX collector. Stderr discards what exceeds its rate, and the others have a backlog.
 
-use super::ipfix::{ExportedFlow, IpfixTarget};
+use super::backlog::{Backlog, DroppedEvents, RecordContent, Subscription};
+use super::feed::{Feed, SharedBacklog};
+use super::ipfix::run_exporter;
 use super::rate_limit::{RateLimiter, RecordPriority};
-use super::record::{self, WallClockConverter};
-use super::send::{LogStats, SyslogTarget};
+use super::record::{RecordBuilder, WallClockConverter};
+use super::ring::{EXTRA_RING_BYTES_MAX, RING_POLL_INTERVAL};
+use super::send::{LogCounters, LogStats, SyslogMessages, spawn_syslog_sender};
 use super::syslog::{RecordKind, SyslogEncoder};
 use super::tunnel::TunnelRecord;
-use crate::core::display::NameResolver;
-use crate::policy::PolicyStore;
 use crate::telemetry::log_queue;
+use futures::FutureExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tidegate_api::FlowRecord;
-use tidegate_config::Config;
-use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
+use tidegate_config::{Config, ExportedSessionScope};
+use tidegate_dataplane::engine::EngineEvent;
+use tidegate_dataplane::names::NameRegistry;
+use tidegate_dataplane::time::{Now, UptimeClock};
 use tidegate_health::condition::Condition;
 use tidegate_netlink::MirrorHandle;
-use tidegate_rules::Action;
+use tidegate_util::lock;
 use tokio::task::JoinSet;
+
+/// Together with the larger rings, the backlog of all servers and collectors takes at most 32 MB.
+pub(super) const BACKLOG_BYTES_MAX: usize = 32_000_000 - EXTRA_RING_BYTES_MAX;
+/// The longest that a backlog may delay a stop, and a rate that sends a full backlog in this time.
+const STOP_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_FLUSH_RATE_PER_S: u32 = 20_000;
 
 /// All destinations of flow log records.
 pub(crate) struct FlowLogs {
-    node_name: String,
-    port_names: Vec<String>,
+    builder: Arc<RecordBuilder>,
     stderr_limiter: RateLimiter,
     stderr_sent_records: AtomicU64,
     stderr_dropped_records: AtomicU64,
-    syslog_servers: Vec<SyslogTarget>,
-    ipfix_collectors: Vec<IpfixTarget>,
+    backlog: Arc<SharedBacklog>,
+    /// The names and counters of the servers and collectors, in the order of the backlog's queues.
+    destinations: Vec<(String, Arc<LogCounters>)>,
 }
 
 impl FlowLogs {
     /// Creates the configured destinations, and spawns a task for each server and collector.
-    pub(crate) fn start(config: &Config, mirror: &MirrorHandle, tasks: &mut JoinSet<()>) -> FlowLogs {
-        FlowLogs {
-            node_name: config.name.clone(),
-            port_names: config.ports.iter().map(|p| p.name.clone()).collect(),
+    pub(crate) fn start(
+        config: &Config,
+        mirror: &MirrorHandle,
+        engine_clock: UptimeClock,
+        tasks: &mut JoinSet<()>,
+    ) -> FlowLogs {
+        let clock = WallClockConverter { engine_clock };
+        let servers = config.syslog.iter().map(|it| (Subscription::Syslog, it.rate_per_s));
+        let collectors = config.ipfix.iter().map(|it| match it.sessions {
+            ExportedSessionScope::All => (Subscription::AllFlows, it.rate_per_s),
+            ExportedSessionScope::Logged => (Subscription::LoggedFlows, it.rate_per_s),
+        });
+        let subscriptions: Vec<(Subscription, u32)> = servers.chain(collectors).collect();
+        let port_names: Vec<String> = config.ports.iter().map(|p| p.name.clone()).collect();
+        let mut logs = FlowLogs {
+            builder: Arc::new(RecordBuilder { node_name: config.name.clone(), port_names, clock }),
             stderr_limiter: RateLimiter::new(config.log_rate_per_s),
             stderr_sent_records: AtomicU64::new(0),
             stderr_dropped_records: AtomicU64::new(0),
-            syslog_servers: config
-                .syslog
-                .iter()
-                .map(|s| SyslogTarget::start(s, SyslogEncoder::new(&config.name, s), tasks))
-                .collect(),
-            ipfix_collectors: config.ipfix.iter().map(|it| IpfixTarget::start(it, mirror, tasks)).collect(),
+            backlog: SharedBacklog::new(Backlog::new(&subscriptions, BACKLOG_BYTES_MAX), clock),
+            destinations: Vec::new(),
+        };
+        for server in &config.syslog {
+            let (feed, counters) =
+                logs.add_destination(format!("{}:{}", server.transport.name(), server.server));
+            let encoder: SyslogEncoder = SyslogEncoder::new(&config.name, server);
+            let messages = SyslogMessages { feed, builder: logs.builder.clone(), encoder };
+            spawn_syslog_sender(server, messages, counters, tasks);
         }
+        for collector in &config.ipfix {
+            let (feed, counters) = logs.add_destination(format!("ipfix:{}", collector.collector));
+            tasks.spawn(run_exporter(*collector, feed, mirror.clone(), counters).boxed());
+        }
+        logs
+    }
+
+    fn add_destination(&mut self, name: String) -> (Feed, Arc<LogCounters>) {
+        let feed = Feed { backlog: self.backlog.clone(), destination: self.destinations.len() };
+        let counters: Arc<LogCounters> = Arc::default();
+        self.destinations.push((name, counters.clone()));
+        (feed, counters)
     }
 
     /// Returns the counters of each destination.
@@ -57,15 +95,51 @@ impl FlowLogs {
             dropped_records: self.stderr_dropped_records.load(Ordering::Relaxed),
             failed_records: 0,
         };
-        let servers = self.syslog_servers.iter().map(SyslogTarget::stats);
-        std::iter::once(stderr)
-            .chain(servers)
-            .chain(self.ipfix_collectors.iter().map(IpfixTarget::stats))
-            .collect()
+        let backlog = self.backlog.lock();
+        let others = std::iter::zip(&self.destinations, backlog.queues())
+            .map(|((name, counters), queue)| counters.stats(name, queue.discarded_records()));
+        std::iter::once(stderr).chain(others).collect()
     }
 
-    pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> {
-        self.syslog_servers.iter().filter_map(SyslogTarget::condition)
+    pub(crate) fn conditions(&self) -> Vec<Condition> {
+        let mut conditions: Vec<Condition> = Vec::new();
+        for ((name, counters), queue) in std::iter::zip(&self.destinations, self.backlog.lock().queues()) {
+            if let Some(error) = lock(&counters.error).clone() {
+                conditions.push(Condition::SyslogUnreachable { server: name.clone(), error });
+            }
+            if queue.has_lost_session_records(self.backlog.now()) {
+                conditions.push(Condition::LogRecordsLost { target: name.clone() });
+            }
+        }
+        conditions
+    }
+
+    /// Sends the backlog quickly, because the daemon is about to stop. Does not wait for a dead server.
+    pub(crate) async fn flush_before_stop(&self) {
+        if self.destinations.is_empty() {
+            return;
+        }
+        self.backlog.lock().raise_rates(STOP_FLUSH_RATE_PER_S);
+        let is_sending = || {
+            let now: Now = self.backlog.now();
+            self.backlog.lock().queues().iter().any(|queue| queue.len() > 0 && !queue.is_stalled(now))
+        };
+        let deadline: Instant = Instant::now() + STOP_FLUSH_TIMEOUT;
+        // The latest events are still in the rings.
+        tokio::time::sleep(2 * RING_POLL_INTERVAL).await;
+        while is_sending() && Instant::now() < deadline {
+            tokio::time::sleep(RING_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Warns of the records that the stopped senders have left behind.
+    pub(crate) fn report_unsent_records(&self) {
+        for ((name, _), queue) in std::iter::zip(&self.destinations, self.backlog.lock().queues()) {
+            if queue.len() > 0 {
+                let (destination, left_out) = (name.as_str(), queue.len());
+                tracing::warn!(destination, left_out, "session log records were not sent before the stop");
+            }
+        }
     }
 
     /// Logs that a tunnel came up or went down, with its user and addresses.
@@ -92,57 +166,39 @@ impl FlowLogs {
         } else {
             self.stderr_dropped_records.fetch_add(1, Ordering::Relaxed);
         }
-        for server in &self.syslog_servers {
-            if let Some(dropped) = server.try_admit_taking_suppressed_count(RecordPriority::Normal, now) {
-                server.send_tunnel_record(record, dropped);
-            }
-        }
+        self.backlog.lock().push(&RecordContent::Tunnel(Box::new(record.clone())), self.backlog.now());
+        self.backlog.wake_senders();
     }
 
-    /// Counts events that were dropped before it was known whether they should be logged.
-    pub(super) fn count_dropped_events(&self, count: u64) {
-        self.stderr_limiter.add_to_suppressed_count(count);
-        self.stderr_dropped_records.fetch_add(count, Ordering::Relaxed);
-        self.syslog_servers.iter().for_each(|s| s.count_dropped(count));
-        self.ipfix_collectors.iter().for_each(|it| it.count_dropped(count));
+    /// Counts events that were dropped before they reached any destination.
+    pub(super) fn count_dropped_events(&self, dropped: DroppedEvents) {
+        self.stderr_limiter.add_to_suppressed_count(dropped.all);
+        self.stderr_dropped_records.fetch_add(dropped.all, Ordering::Relaxed);
+        self.backlog.lock().count_dropped_events(dropped, self.backlog.now());
     }
 
-    /// Reports the number of dropped records to stderr and to each syslog server, once that destination's
-    /// rate limit window has ended. IPFIX collectors get no such report.
-    pub(super) fn report_dropped_records(&self, now: Instant) {
+    /// Queues engine events for the servers and collectors and, if the policy requests it, logs them to stderr. `names`
+    /// must be at least as new as the events. Call this regularly even without events, to report discarded records.
+    pub(super) fn log_events(&self, events: impl Iterator<Item = EngineEvent>, names: &Arc<NameRegistry>) {
+        let (now, queued_at): (Instant, Now) = (Instant::now(), self.backlog.now());
         if let Some(dropped) = self.stderr_limiter.take_suppressed_count_after_window(now) {
             tracing::info!(left_out = dropped, "session log records were dropped");
         }
-        self.syslog_servers.iter().for_each(|s| s.report_dropped_records(now));
+        self.backlog.lock().set_names(names.clone());
+        for event in events {
+            self.backlog.lock().push(&RecordContent::Event(event), queued_at);
+            if RecordKind::of_event(&event).is_some() {
+                self.offer_to_stderr(&event, names, now);
+            }
+        }
+        self.backlog.wake_senders();
     }
 
-    /// Exports an engine event to the IPFIX collectors and, if the policy requests it, logs it to stderr and
-    /// syslog. The log record is built only if some destination's rate limit admits it.
-    pub(super) fn log_event(
-        &self,
-        event: &EngineEvent,
-        policy: &PolicyStore,
-        clock: WallClockConverter,
-        now: Instant,
-    ) {
-        let priority = RecordPriority::of_event(event);
-        if !self.ipfix_collectors.is_empty()
-            && let Some(flow) = ExportedFlow::from_event(event, clock)
-        {
-            self.ipfix_collectors.iter().for_each(|it| it.queue_flow(&flow, priority, now));
-        }
-        let kind = match event {
-            EngineEvent::Session(e) if e.is_rule_logging_enabled => match e.kind {
-                SessionEventKind::Created => RecordKind::Create,
-                SessionEventKind::Ended(_) => RecordKind::Close,
-                SessionEventKind::StateChanged { .. } => return,
-            },
-            EngineEvent::Refused(e) if e.action == Action::Reject => RecordKind::Reject,
-            EngineEvent::Refused(_) => RecordKind::Deny,
-            _ => return,
-        };
+    /// Builds and writes an event's record if the rate admits it.
+    fn offer_to_stderr(&self, event: &EngineEvent, names: &Arc<NameRegistry>, now: Instant) {
+        let priority: RecordPriority = RecordPriority::of_event(event);
         // The log counts and reports the other records that do not fit its queue.
-        let stderr_admission = if priority == RecordPriority::Normal
+        let admission: Option<u64> = if !priority.is_denial()
             || priority.fits_queue(log_queue::free_slots(), log_queue::MAX_QUEUED_LINES)
         {
             self.stderr_limiter.try_admit_taking_suppressed_count(priority, now)
@@ -150,38 +206,13 @@ impl FlowLogs {
             self.stderr_limiter.add_to_suppressed_count(1);
             None
         };
-        if stderr_admission.is_none() {
-            self.stderr_dropped_records.fetch_add(1, Ordering::Relaxed);
-        }
-        let servers = self
-            .syslog_servers
-            .iter()
-            .filter_map(|s| s.try_admit_taking_suppressed_count(priority, now).map(|dropped| (s, dropped)));
-        let servers: Vec<_> = servers.collect();
-        if stderr_admission.is_none() && servers.is_empty() {
-            return;
-        }
-        let names = NameResolver {
-            name_registry: policy.name_registry(),
-            port_names: self.port_names.clone(),
-            zone_names_by_port: Vec::new(),
-            policy: None,
-            local_node_name: self.node_name.clone(),
-            node_names: Default::default(),
-            cluster_view: None,
-            replicated_protocols: None,
-        };
-        let record = match event {
-            EngineEvent::Session(e) => record::session_record(e, &names, clock),
-            EngineEvent::Refused(e) => record::refused_flow_record(e, &names, clock),
-            _ => return,
-        };
-        if let Some(dropped) = stderr_admission {
+        if let Some(dropped) = admission
+            && let Some((kind, record)) = self.builder.build(event, names.clone())
+        {
             self.stderr_sent_records.fetch_add(1, Ordering::Relaxed);
             log_to_stderr(kind, &record, dropped);
-        }
-        for (server, dropped) in servers {
-            server.send(kind, &record, dropped);
+        } else {
+            self.stderr_dropped_records.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -218,6 +249,7 @@ fn log_to_stderr(kind: RecordKind, record: &FlowRecord, dropped: u64) {
         bytes = record.bytes,
         reply_packets = record.reply_packets,
         reply_bytes = record.reply_bytes,
+        source_mac = record.source_mac,
         left_out = (dropped > 0).then_some(dropped),
         "{}",
         kind.message_text()

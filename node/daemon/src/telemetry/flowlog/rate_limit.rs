@@ -1,32 +1,56 @@
-//! A per-second rate limiter that counts the records it suppresses.
+//! The priorities of records, and the per-second limiter for stderr, which counts the records that it suppresses.
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
-use tidegate_dataplane::engine::EngineEvent;
+use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
 use tidegate_util::lock;
 
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(1);
+/// One record in this many is reserved for repeated denials.
+pub(super) const RESERVED_SHARE_DIVISOR: u32 = 10;
 
-/// Anyone can cause denials at any rate, so they get only the capacity that other records leave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RecordPriority {
+    /// The start of a session, or any record of a tunnel.
     Normal,
+    /// The end of a session. A whole table can end at once.
+    Closing,
+    /// A denied flow that has continued since its last record, and so is no part of a quick scan.
+    RepeatedDenial,
+    /// Anyone can cause denials at any rate, so they get little more than the capacity that other records leave.
     Denial,
 }
 
 impl RecordPriority {
     pub(super) fn of_event(event: &EngineEvent) -> RecordPriority {
-        if matches!(event, EngineEvent::Refused(_)) { RecordPriority::Denial } else { RecordPriority::Normal }
+        match event {
+            EngineEvent::Refused(flow) if flow.is_repeat => RecordPriority::RepeatedDenial,
+            EngineEvent::Refused(_) => RecordPriority::Denial,
+            EngineEvent::Session(it) if matches!(it.kind, SessionEventKind::Ended(_)) => {
+                RecordPriority::Closing
+            }
+            _ => RecordPriority::Normal,
+        }
     }
 
-    /// Returns true if a record may enter a queue with this many free slots. Denials leave the last quarter free.
+    pub(super) fn is_denial(self) -> bool {
+        matches!(self, RecordPriority::RepeatedDenial | RecordPriority::Denial)
+    }
+
+    /// Returns true if a record may enter a queue with this many free slots. The rest is left to higher priorities.
     pub(super) fn fits_queue(self, free_slots: usize, capacity: usize) -> bool {
-        free_slots > if self == RecordPriority::Denial { capacity / 4 } else { 0 }
+        free_slots
+            > match self {
+                RecordPriority::Normal => 0,
+                RecordPriority::Closing | RecordPriority::RepeatedDenial => capacity / 8,
+                RecordPriority::Denial => capacity / 4,
+            }
     }
 }
 
-/// Admits a fixed number of records per second and counts the rest. Normal records are admitted even if denials have
-/// used up the second. The denials of the next second then make up for the excess.
+/// Admits a fixed number of records per second and counts the rest. Records of sessions, and a share of repeated
+/// denials, are admitted even if denials have used up the second. The denials of the next second then make up for the
+/// excess.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     rate_per_s: u32,
@@ -39,6 +63,8 @@ struct RateLimitState {
     /// All records of this window, and the excess of the previous one.
     admitted_in_window: u32,
     normal_in_window: u32,
+    /// The number of repeated denials that this window still admits beyond the rate.
+    reserved_for_repeats: u32,
     unreported_suppressed_records: u64,
 }
 
@@ -61,9 +87,11 @@ impl RateLimiter {
     ) -> Option<u64> {
         let mut state = self.lock();
         state.advance_window(self.rate_per_s, now);
-        let is_normal: bool = priority == RecordPriority::Normal;
+        let is_normal: bool = !priority.is_denial();
         let used: u32 = if is_normal { state.normal_in_window } else { state.admitted_in_window };
-        if used >= self.rate_per_s {
+        if priority == RecordPriority::RepeatedDenial && state.reserved_for_repeats > 0 {
+            state.reserved_for_repeats -= 1;
+        } else if used >= self.rate_per_s {
             state.unreported_suppressed_records += 1;
             return None;
         }
@@ -100,6 +128,8 @@ impl RateLimitState {
             let is_next: bool = self.window_start.is_some_and(|start| now < start + 2 * RATE_LIMIT_WINDOW);
             let excess: u32 = self.admitted_in_window.saturating_sub(rate_per_s).min(rate_per_s);
             self.admitted_in_window = if is_next { excess } else { 0 };
+            self.reserved_for_repeats =
+                rate_per_s.div_ceil(RESERVED_SHARE_DIVISOR).min(rate_per_s - self.admitted_in_window);
             (self.window_start, self.normal_in_window) = (Some(now), 0);
         }
     }
@@ -107,7 +137,7 @@ impl RateLimitState {
 
 #[cfg(test)]
 mod tests {
-    use super::RecordPriority::{Denial, Normal};
+    use super::RecordPriority::{Denial, Normal, RepeatedDenial};
     use super::*;
 
     #[test]
@@ -145,6 +175,23 @@ mod tests {
             for second in 1..5 {
                 assert_eq!(admitted_in_second(second), (normal_per_s, denials_per_s));
             }
+        }
+    }
+
+    /// Fails if a scan crowds out repeated denials, or if their share costs a session's record or raises the average.
+    #[test]
+    fn repeated_denials_have_a_tenth_of_the_rate() {
+        for (normal_per_s, expected) in [(0, [90, 10, 0]), (40, [50, 10, 40]), (100, [0, 0, 100])] {
+            let (limiter, start) = (RateLimiter::new(100), Instant::now());
+            let admitted_in_second = |second| {
+                let now = start + Duration::from_secs(second);
+                [(Denial, 500), (RepeatedDenial, 50), (Normal, normal_per_s)].map(|(priority, count)| {
+                    (0..count)
+                        .filter_map(|_| limiter.try_admit_taking_suppressed_count(priority, now))
+                        .count()
+                })
+            };
+            assert_eq!((0..5).map(admitted_in_second).collect::<Vec<_>>()[4], expected);
         }
     }
 

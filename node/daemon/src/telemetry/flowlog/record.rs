@@ -1,11 +1,13 @@
 //! Converts engine events to records with names and wall-clock times.
 
+use super::syslog::RecordKind;
 use crate::core::display::{NameResolver, l4_port_for_display, protocol_name};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tidegate_api::{FlowRecord, WatchLine};
 use tidegate_dataplane::addr::Tuple;
-use tidegate_dataplane::engine::{RefusedFlow, SessionEvent, SessionEventKind};
-use tidegate_dataplane::names::AppId;
+use tidegate_dataplane::engine::{EngineEvent, RefusedFlow, SessionEvent, SessionEventKind};
+use tidegate_dataplane::names::{AppId, NameRegistry};
 use tidegate_dataplane::time::{Now, UptimeClock};
 
 /// Converts engine timestamps to wall-clock time.
@@ -20,6 +22,39 @@ impl WallClockConverter {
         let age_ms = self.engine_clock.now().ms_since(at);
         let now = SystemTime::now();
         now.checked_sub(Duration::from_millis(age_ms)).unwrap_or(now)
+    }
+}
+
+/// Builds the log records of this node.
+pub(super) struct RecordBuilder {
+    pub(super) node_name: String,
+    pub(super) port_names: Vec<String>,
+    pub(super) clock: WallClockConverter,
+}
+
+impl RecordBuilder {
+    /// Returns an event's record, or `None` if the event is not logged.
+    pub(super) fn build(
+        &self,
+        event: &EngineEvent,
+        name_registry: Arc<NameRegistry>,
+    ) -> Option<(RecordKind, FlowRecord)> {
+        let kind: RecordKind = RecordKind::of_event(event)?;
+        let names = NameResolver {
+            name_registry,
+            port_names: self.port_names.clone(),
+            zone_names_by_port: Vec::new(),
+            policy: None,
+            local_node_name: self.node_name.clone(),
+            node_names: Default::default(),
+            cluster_view: None,
+            replicated_protocols: None,
+        };
+        match event {
+            EngineEvent::Session(e) => Some((kind, session_record(e, &names, self.clock))),
+            EngineEvent::Refused(e) => Some((kind, refused_flow_record(e, &names, self.clock))),
+            _ => None,
+        }
     }
 }
 
@@ -70,6 +105,7 @@ pub(crate) fn session_record(
     let lifetime = Duration::from_millis(event.occurred_at.ms_since(event.created_at));
     FlowRecord {
         session_id: Some(event.id.to_string()),
+        source_mac: event.source_mac.map(|mac| mac.to_string()),
         state: Some(event.state.name().to_owned()),
         previous_state: match event.kind {
             SessionEventKind::StateChanged { from } => Some(from.name().to_owned()),
@@ -87,6 +123,7 @@ pub(crate) fn session_record(
         egress_port: names.port_name(event.ingress_and_egress_ports[1]),
         policy_rule: names.name_registry.rule_name(event.rule).to_owned(),
         application: application_name(names, event.application),
+        opened_by_alg: event.is_alg_child.then_some(true),
         policy_revision: Some(event.policy_revision),
         started_at: Some(format_rfc3339(at.checked_sub(lifetime).unwrap_or(at))),
         duration_s: Some(lifetime.as_millis() as f64 / 1000.0),
@@ -116,6 +153,7 @@ pub(crate) fn refused_flow_record(
         egress_port: names.port_name(event.ingress_and_egress_ports[1]),
         policy_rule: event.rule.map_or("default", |r| names.name_registry.rule_name(r)).to_owned(),
         application: application_name(names, event.application),
+        source_mac: event.source_mac.map(|mac| mac.to_string()),
         packets: 1,
         bytes: event.ip_len.into(),
         ..flow_record_from_tuple(

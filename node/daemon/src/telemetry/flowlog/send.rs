@@ -1,13 +1,14 @@
 //! Sends messages to one syslog server over UDP (RFC 5426), or over TCP or TLS with octet counting (RFC 6587
 //! section 3.4.1, RFC 5425).
 //!
-//! Messages wait in a bounded queue. If a slow or unreachable server lets the queue fill, records are dropped
-//! and counted, so a server never blocks the daemon.
+//! The sender takes records from the backlog only as fast as the server accepts them, so a server never blocks the
+//! daemon.
 
+use super::backlog::RecordContent;
 use super::connection::SyslogConnection;
-use super::rate_limit::{RateLimiter, RecordPriority};
-use super::syslog::{RecordKind, SyslogEncoder};
-use super::tunnel::TunnelRecord;
+use super::feed::Feed;
+use super::record::RecordBuilder;
+use super::syslog::SyslogEncoder;
 use futures::FutureExt;
 use std::collections::VecDeque;
 use std::io;
@@ -15,20 +16,19 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tidegate_api::FlowRecord;
 use tidegate_config::{SyslogConfig, SyslogTls, SyslogTransport};
-use tidegate_health::condition::Condition;
 use tidegate_util::lock;
 use tokio::net::UdpSocket;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Queue capacity per server in messages (about 1 MB).
-const QUEUE_CAPACITY: usize = 1_536;
+/// Maximum number of messages that await their acknowledgement by one server (about 1 MB).
+const UNACKED_MESSAGES_MAX: usize = 1_536;
 /// Timeout for connecting and for writing one message.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which to check whether the server has acknowledged the sent messages.
 const SERVER_ACK_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The same interval while [`UNACKED_MESSAGES_MAX`] is reached, and further messages must wait.
+const FULL_WINDOW_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Interval at which a TCP sender without messages checks that it can reach its server.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without an error after which a UDP server counts as reachable again. Hosts limit the rate of ICMP errors.
@@ -40,127 +40,65 @@ const RECONNECT_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250
 #[derive(Debug, Default)]
 pub(super) struct LogCounters {
     sent_records: AtomicU64,
-    dropped_records: AtomicU64,
     failed_records: AtomicU64,
     /// The reason why the server is currently unreachable.
-    error: Mutex<Option<String>>,
+    pub(super) error: Mutex<Option<String>>,
 }
 
-/// The queue, rate limit and counters for one syslog server.
-pub(super) struct SyslogTarget {
-    name: String,
-    encoder: SyslogEncoder,
-    limiter: RateLimiter,
-    message_queue: mpsc::Sender<String>,
-    counters: Arc<LogCounters>,
+/// The messages for one syslog server.
+pub(super) struct SyslogMessages {
+    pub(super) feed: Feed,
+    pub(super) builder: Arc<RecordBuilder>,
+    pub(super) encoder: SyslogEncoder,
 }
 
-impl SyslogTarget {
-    /// Spawns the sender task.
-    pub(super) fn start(
-        config: &SyslogConfig,
-        encoder: SyslogEncoder,
-        tasks: &mut JoinSet<()>,
-    ) -> SyslogTarget {
-        let (message_queue, messages) = mpsc::channel(QUEUE_CAPACITY);
-        let counters = Arc::new(LogCounters::default());
-        let server = config.server;
-        match &config.transport {
-            SyslogTransport::Udp => tasks.spawn(run_udp_sender(server, messages, counters.clone()).boxed()),
-            SyslogTransport::Tcp => {
-                tasks.spawn(run_tcp_sender(server, None, messages, counters.clone()).boxed())
+impl SyslogMessages {
+    /// Waits for the next message. Cancelling the wait loses nothing.
+    async fn next(&self) -> String {
+        loop {
+            let (record, left_out) = self.feed.next().await;
+            let Some(record) = record else { return self.encoder.encode_dropped_record_count(left_out) };
+            match &record.content {
+                RecordContent::Tunnel(tunnel) => {
+                    let time = self.feed.backlog.clock.to_system_time(record.queued_at);
+                    return self.encoder.encode_tunnel(tunnel, time, left_out);
+                }
+                RecordContent::Event(event) => {
+                    if let Some((kind, flow)) = self.builder.build(event, record.names.load_full()) {
+                        return self.encoder.encode_flow(kind, &flow, left_out);
+                    }
+                }
             }
-            SyslogTransport::Tls(tls) => {
-                tasks.spawn(run_tcp_sender(server, Some(tls.clone()), messages, counters.clone()).boxed())
-            }
-        };
-        let name = format!("{}:{server}", config.transport.name());
-        SyslogTarget { name, encoder, limiter: RateLimiter::new(config.rate_per_s), message_queue, counters }
-    }
-
-    pub(super) fn stats(&self) -> LogStats {
-        self.counters.stats(&self.name)
-    }
-
-    pub(super) fn condition(&self) -> Option<Condition> {
-        lock(&self.counters.error)
-            .clone()
-            .map(|error| Condition::SyslogUnreachable { server: self.name.clone(), error })
-    }
-
-    /// Counts records that were dropped before they reached the queue.
-    pub(super) fn count_dropped(&self, count: u64) {
-        self.limiter.add_to_suppressed_count(count);
-        self.counters.count_dropped(count);
-    }
-
-    /// Applies the limits of the queue and the rate to one record. Returns the number dropped since the last admitted record, or
-    /// `None` if this one must be dropped too.
-    pub(super) fn try_admit_taking_suppressed_count(
-        &self,
-        priority: RecordPriority,
-        now: Instant,
-    ) -> Option<u64> {
-        if !priority.fits_queue(self.message_queue.capacity(), QUEUE_CAPACITY) {
-            self.count_dropped(1);
-            return None;
-        }
-        let admitted = self.limiter.try_admit_taking_suppressed_count(priority, now);
-        if admitted.is_none() {
-            self.counters.count_dropped(1);
-        }
-        admitted
-    }
-
-    /// Queues an admitted record.
-    pub(super) fn send(&self, kind: RecordKind, record: &FlowRecord, dropped: u64) {
-        self.enqueue(self.encoder.encode_flow(kind, record, dropped), dropped);
-    }
-
-    /// Queues an admitted tunnel record.
-    pub(super) fn send_tunnel_record(&self, record: &TunnelRecord, dropped: u64) {
-        self.enqueue(self.encoder.encode_tunnel(record, dropped), dropped);
-    }
-
-    fn enqueue(&self, message: String, dropped: u64) {
-        if self.message_queue.try_send(message).is_err() {
-            // Restore the drop count that this message carried, and count the message itself as dropped.
-            self.limiter.add_to_suppressed_count(dropped);
-            self.count_dropped(1);
-        }
-    }
-
-    /// Queues a message with the number of dropped records, once the rate limit window has ended.
-    pub(super) fn report_dropped_records(&self, now: Instant) {
-        if !RecordPriority::Denial.fits_queue(self.message_queue.capacity(), QUEUE_CAPACITY) {
-            return;
-        }
-        if let Some(count) = self.limiter.take_suppressed_count_after_window(now)
-            && self.message_queue.try_send(self.encoder.encode_dropped_record_count(count)).is_err()
-        {
-            self.limiter.add_to_suppressed_count(count);
         }
     }
 }
 
-async fn run_udp_sender(
-    server: SocketAddr,
-    mut messages: mpsc::Receiver<String>,
+/// Spawns the task that sends `messages` to a syslog server.
+pub(super) fn spawn_syslog_sender(
+    config: &SyslogConfig,
+    messages: SyslogMessages,
     counters: Arc<LogCounters>,
+    tasks: &mut JoinSet<()>,
 ) {
+    tasks.spawn(match &config.transport {
+        SyslogTransport::Udp => run_udp_sender(config.server, messages, counters).boxed(),
+        SyslogTransport::Tcp => run_tcp_sender(config.server, None, messages, counters).boxed(),
+        SyslogTransport::Tls(tls) => {
+            run_tcp_sender(config.server, Some(tls.clone()), messages, counters).boxed()
+        }
+    });
+}
+
+async fn run_udp_sender(server: SocketAddr, messages: SyslogMessages, counters: Arc<LogCounters>) {
     let mut sender = UdpSender::new(server);
     // The time of the first datagram after the last error.
     let mut unrefused_since: Option<Instant> = None;
     loop {
         let mut was_sent: bool = true;
-        match tokio::time::timeout(SERVER_ACK_POLL_INTERVAL, messages.recv()).await {
-            Ok(Some(message)) => {
-                was_sent = sender.send(message.as_bytes()).await;
-                counters.count_send_result(was_sent, 1);
-                unrefused_since.get_or_insert_with(Instant::now);
-            }
-            Ok(None) => return,
-            Err(_) => {}
+        if let Ok(message) = tokio::time::timeout(SERVER_ACK_POLL_INTERVAL, messages.next()).await {
+            was_sent = sender.send(message.as_bytes()).await;
+            counters.count_send_result(was_sent, 1);
+            unrefused_since.get_or_insert_with(Instant::now);
         }
         if sender.take_send_failure() || !was_sent {
             unrefused_since = None;
@@ -220,7 +158,7 @@ async fn connect_udp(server: SocketAddr) -> io::Result<UdpSocket> {
 async fn run_tcp_sender(
     server: SocketAddr,
     tls: Option<SyslogTls>,
-    mut messages: mpsc::Receiver<String>,
+    messages: SyslogMessages,
     counters: Arc<LogCounters>,
 ) {
     let mut sender = SyslogTcpSender {
@@ -234,29 +172,23 @@ async fn run_tcp_sender(
     loop {
         let is_idle: bool = sender.unacked_messages_with_end_offsets.is_empty();
         let check_interval: Duration = if is_idle { IDLE_CHECK_INTERVAL } else { SERVER_ACK_POLL_INTERVAL };
-        let next = tokio::time::timeout(check_interval, messages.recv()).await.ok();
+        let next = tokio::time::timeout(check_interval, messages.next()).await.ok();
         if is_idle
             && next.is_none()
             && sender.connection.as_mut().is_none_or(|it| it.check_not_closed_by_server().is_err())
         {
             sender.connection = sender.connect().await.ok();
         }
-        let has_new_message = match next {
-            Some(Some(message)) => {
-                sender
-                    .unacked_messages_with_end_offsets
-                    .push_back((0, format!("{} {message}", message.len())));
-                true
-            }
-            Some(None) => return,
-            None => false,
-        };
+        let has_new_message: bool = next.is_some();
+        if let Some(message) = next {
+            sender.unacked_messages_with_end_offsets.push_back((0, format!("{} {message}", message.len())));
+        }
         sender.write_pending().await;
         if has_new_message {
             counters.count_send_result(true, 1);
         }
-        while sender.unacked_messages_with_end_offsets.len() >= QUEUE_CAPACITY {
-            tokio::time::sleep(SERVER_ACK_POLL_INTERVAL).await;
+        while sender.unacked_messages_with_end_offsets.len() >= UNACKED_MESSAGES_MAX {
+            tokio::time::sleep(FULL_WINDOW_POLL_INTERVAL).await;
             sender.write_pending().await;
         }
     }
@@ -360,14 +292,9 @@ impl LogCounters {
         count.fetch_add(records, Ordering::Relaxed);
     }
 
-    pub(super) fn count_dropped(&self, records: u64) {
-        self.dropped_records.fetch_add(records, Ordering::Relaxed);
-    }
-
-    pub(super) fn stats(&self, target: &str) -> LogStats {
-        let [sent_records, dropped_records, failed_records] =
-            [&self.sent_records, &self.dropped_records, &self.failed_records]
-                .map(|count| count.load(Ordering::Relaxed));
+    pub(super) fn stats(&self, target: &str, dropped_records: u64) -> LogStats {
+        let [sent_records, failed_records] =
+            [&self.sent_records, &self.failed_records].map(|count| count.load(Ordering::Relaxed));
         LogStats { target: target.to_owned(), sent_records, dropped_records, failed_records }
     }
 }
@@ -380,7 +307,7 @@ pub(crate) struct LogStats {
     /// Records sent. For TCP and TLS, this counts records written to the connection, whether or not they were
     /// acknowledged.
     pub(crate) sent_records: u64,
-    /// Records dropped because of the rate limit or a full queue.
+    /// Records dropped because of a rate limit or a full queue.
     pub(crate) dropped_records: u64,
     /// Records that could not be sent.
     pub(crate) failed_records: u64,

@@ -6,6 +6,8 @@ use std::fmt::Write as _;
 use std::time::SystemTime;
 use tidegate_api::FlowRecord;
 use tidegate_config::SyslogConfig;
+use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
+use tidegate_rules::Action;
 
 /// The type of a record, which determines its MSGID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,6 +21,20 @@ pub(super) enum RecordKind {
 }
 
 impl RecordKind {
+    /// Returns the type of an event's record, or `None` if the event is not logged.
+    pub(super) fn of_event(event: &EngineEvent) -> Option<RecordKind> {
+        match event {
+            EngineEvent::Session(e) if e.is_rule_logging_enabled => match e.kind {
+                SessionEventKind::Created => Some(RecordKind::Create),
+                SessionEventKind::Ended(_) => Some(RecordKind::Close),
+                SessionEventKind::StateChanged { .. } => None,
+            },
+            EngineEvent::Refused(e) if e.action == Action::Reject => Some(RecordKind::Reject),
+            EngineEvent::Refused(_) => Some(RecordKind::Deny),
+            _ => None,
+        }
+    }
+
     /// Returns the stable event name used on stderr.
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -114,14 +130,15 @@ impl SyslogEncoder {
             ("bytes", Some(record.bytes.to_string())),
             ("reply_packets", reply_counter(record.reply_packets)),
             ("reply_bytes", reply_counter(record.reply_bytes)),
+            ("source_mac", record.source_mac.clone()),
             ("left_out", (dropped > 0).then(|| dropped.to_string())),
         ];
         self.format_message(kind.severity(), &record.time, kind.message_id(), &fields, kind.message_text())
     }
 
     /// Encodes a tunnel record.
-    pub(super) fn encode_tunnel(&self, record: &TunnelRecord, dropped: u64) -> String {
-        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    pub(super) fn encode_tunnel(&self, record: &TunnelRecord, time: SystemTime, dropped: u64) -> String {
+        let time = humantime::format_rfc3339_millis(time).to_string();
         let [_, message_id, text] = record.event_name_msgid_and_text();
         let fields = [
             ("user", Some(record.user.clone())),

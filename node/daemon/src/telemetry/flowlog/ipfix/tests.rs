@@ -1,15 +1,15 @@
 //! Tests IPFIX messages as a collector decodes them, and the handling of a late or overloaded collector.
 
 use super::super::WallClockConverter;
-use super::super::tests::session_event;
+use super::super::tests::{new_fixture_with, session_event};
 use super::message::MESSAGE_BYTES_MAX;
 use super::*;
 use std::collections::BTreeMap;
+use tidegate_config::ExportedSessionScope;
 use tidegate_dataplane::engine::{EngineEvent, SessionEvent, SessionEventKind};
 use tidegate_dataplane::session::replica::NatEndpoints;
 use tidegate_dataplane::session::{EndReason, State};
 use tidegate_dataplane::time::UptimeClock;
-use tidegate_netlink::KernelMirror;
 use tokio::net::UdpSocket;
 
 fn sample_flow(change: impl FnOnce(&mut SessionEvent)) -> Option<ExportedFlow> {
@@ -141,6 +141,13 @@ fn nat64_records_have_the_client_and_the_ipv4_server() {
 }
 
 #[test]
+fn sender_is_exported_only_if_known() {
+    let mac = tidegate_dataplane::addr::Mac([2, 0, 0, 0, 0xaa, 1]);
+    assert_eq!(decoded_record(|e| e.source_mac = Some(mac)).get(&56), Some(&0x0200_0000_aa01));
+    assert_eq!(decoded_record(|_| {}).get(&56), None);
+}
+
+#[test]
 fn flow_ends_with_its_last_packet() {
     // Fails if the idle timeout counts towards the flow's duration, or if the time of the event is lost.
     let record = decoded_record(|_| {});
@@ -164,8 +171,8 @@ fn closed_connection_is_not_reported_as_timed_out() {
 }
 
 #[tokio::test]
-async fn collector_session_filter_and_rate_limit_apply() {
-    // Fails if `sessions` or `rate_per_s` is ignored, or if data is sent before its templates.
+async fn collector_gets_its_sessions_despite_a_low_rate() {
+    // Fails if `sessions` is ignored, if flows beyond the rate are lost, or if data is sent before its templates.
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let config = IpfixConfig {
         collector: socket.local_addr().unwrap(),
@@ -174,20 +181,19 @@ async fn collector_session_filter_and_rate_limit_apply() {
         template_interval_s: 3_600,
         observation_domain: 9,
     };
-    let ((_kernel, mirror), mut tasks, now) = (KernelMirror::new(Vec::new()), JoinSet::new(), Instant::now());
-    let target = IpfixTarget::start(&config, &mirror, &mut tasks);
-    for is_logged in [false, false, true, true, true, true] {
-        target.queue_flow(
-            &sample_flow(|e| e.is_rule_logging_enabled = is_logged).unwrap(),
-            RecordPriority::Normal,
-            now,
-        );
+    let mut fixture = new_fixture_with("ipfix-rate", Vec::new(), vec![config]);
+    for (n, is_rule_logging_enabled) in (0..).zip([false, false, true, true, true, true]) {
+        let ended = session_event(n, SessionEventKind::Ended(EndReason::Aged));
+        fixture.event_sender.push(EngineEvent::Session(SessionEvent { is_rule_logging_enabled, ..ended }));
     }
+    fixture.drain_rings();
     let (mut collector, mut message) = (Collector::default(), [0; 2_000]);
-    while collector.records.len() < 6 {
+    while collector.records.len() < 8 {
         let length = socket.recv(&mut message).await.unwrap();
         assert_eq!(parse_big_endian(&message[12..16]), 9);
         collector.decode_message(&message[..length]);
     }
-    assert_eq!(target.stats().dropped_records, 1);
+    let serial_numbers: Vec<_> = collector.records.iter().map(|record| record[&148] & 0xff).collect();
+    assert_eq!(serial_numbers, [2, 2, 3, 3, 4, 4, 5, 5]);
+    assert_eq!(fixture.sent_and_dropped(), (4, 0));
 }
