@@ -18,7 +18,10 @@ const BURST_MS: u64 = 1_000;
 const FLOOD_PAUSE_MS_MAX: u64 = 500;
 /// An unanswered flow may be displaced after this long without a packet.
 const SILENCE_MS: u64 = 3_000;
-/// A flooding source waits this many times longer for a handshake or a silent flow, so that other hosts get them first.
+/// While other hosts have room, a flooding source may replace its own unanswered flows after this long. A shorter time
+/// would let its new one-way streams displace each other between two packets, so that none is ever recognised.
+const OWN_SILENCE_MS: u64 = 2_000;
+/// A flooding source waits this many times longer for what other hosts need too, so that they get it first.
 const FLOODING_SOURCE_DELAY_FACTOR: u64 = 3;
 /// An unanswered flow that still sends at this age is a one-way stream. The retries of a query end sooner.
 const STREAM_AGE_MS: u64 = 10_000;
@@ -193,7 +196,11 @@ impl LimitCheck<'_> {
     fn unused_sessions_for(&self, flow: &NewFlow, entitlement: &Entitlement) -> [Option<UnusedSessions>; 2] {
         let Entitlement { room, flooding_source, large_source, is_ready, .. } = *entitlement;
         let unanswered: u32 = self.limits.unanswered_datagram_flows();
-        let silence_ms: u64 = SILENCE_MS * flooding_source.map_or(1, |_| FLOODING_SOURCE_DELAY_FACTOR);
+        let silence_ms: u64 = match flooding_source {
+            None => SILENCE_MS,
+            Some(_) if room > 0 => OWN_SILENCE_MS,
+            Some(_) => SILENCE_MS * FLOODING_SOURCE_DELAY_FACTOR,
+        };
         let takes_idle: bool = room > 0 && flooding_source.is_none();
         let takes_silent: bool =
             unanswered > 0 && (!takes_idle || unanswered >= flood_threshold(self.sessions) / 4);

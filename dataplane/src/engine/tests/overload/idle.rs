@@ -108,6 +108,23 @@ fn one_source_stops_at_a_tenth() {
     }
 }
 
+/// Fails if a source that has lost some queries waits for longer than other hosts need it to, or takes their room.
+#[test]
+fn source_replaces_its_lost_queries_early_only_while_others_have_room() {
+    for (has_room, wait_ms, passes) in
+        [(true, 1_900, false), (true, 2_100, true), (false, 8_900, false), (false, 9_100, true)]
+    {
+        let mut lab = idle_table(&policy(""));
+        let query = |n| Tuple { src: ip(BUSY_HOST), protocol: proto::UDP, ..connection(n) };
+        assert!((0..20).filter(|n| lab.start_flow(&query(*n)).is_ok()).count() < 20);
+        if !has_room {
+            (0..50).for_each(|n| _ = lab.start_flow(&Tuple { protocol: proto::UDP, ..connection(n) }));
+        }
+        lab.wait_ms(wait_ms);
+        assert_eq!(lab.open_flow(&query(20)).is_ok(), passes, "after {wait_ms} ms");
+    }
+}
+
 #[test]
 fn repeated_floods_end_at_most_a_twentieth() {
     for protocol in [proto::TCP, proto::UDP] {

@@ -15,12 +15,16 @@ const TRAFFIC_MS: u64 = 20_000;
 const ROUND_TRIP_MS: u64 = 50;
 const RETRY_MS: u64 = 1_000;
 const ATTEMPTS_MAX: u64 = 8;
+/// The number of queries that a resolver sends to a working server after it has lost some to a dead one.
+const LATER_QUERIES: u64 = 25;
 
 // The destination ports tell the kinds of traffic apart.
 const IDLE_PORT: u16 = 22;
 const BUSY_PORT: u16 = 3389;
 const STREAM_PORT: u16 = 514;
 const CLIENT_PORT: u16 = 443;
+const LOST_QUERY_PORT: u16 = 54;
+const LATER_QUERY_PORT: u16 = 55;
 const NUISANCE_PORT: u16 = 7777;
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -51,6 +55,8 @@ struct Mix {
     nuisance: Option<(Nuisance, Sources)>,
     nuisance_flows_per_step: u64,
     clients_per_burst: u64,
+    /// When one inside host, a resolver, begins to lose queries.
+    loss_at_ms: Option<u64>,
 }
 
 impl Mix {
@@ -69,6 +75,7 @@ impl Mix {
             nuisance: Some((kind, sources)).filter(|it| *it != (Nuisance::Connections, Sources::Forged)),
             nuisance_flows_per_step: 1 + below(8),
             clients_per_burst: 1 + below(150),
+            loss_at_ms: (below(3) > 0).then(|| IDLE_MS + below(120) * 100),
         }
     }
 
@@ -78,6 +85,11 @@ impl Mix {
         let [src, dst] =
             [(0, 199), (1, 97)].map(|(side, count)| offset_address(ip(hosts[side]), (number % count) as u16));
         Tuple { src, dst, src_port: 10_000 + number as u16, dst_port, protocol }
+    }
+
+    fn resolver_query(&self, dst_port: u16, number: u64) -> Tuple {
+        let src = ip(if self.is_lan_ipv6 { "fd02::53" } else { "10.2.1.253" });
+        Tuple { src, ..self.inside_flow(proto::UDP, dst_port, number) }
     }
 
     fn is_forged(&self, kind: Nuisance) -> bool {
@@ -127,6 +139,20 @@ impl Client {
     }
 }
 
+/// Lets the resolver lose 80 queries in 0.4 s, and from two seconds later ask a working server five times per second,
+/// without retries. Returns such a query if it has passed.
+fn run_resolver(pair: &mut ShardedPair, mix: &Mix, now_ms: u64) -> Option<Client> {
+    let elapsed_ms = now_ms.checked_sub(mix.loss_at_ms?)?;
+    for number in (elapsed_ms / 5..(elapsed_ms + STEP_MS) / 5).filter(|number| *number < 80) {
+        let flow = mix.resolver_query(LOST_QUERY_PORT, number);
+        _ = pair.shard(&flow).start_flow(&flow);
+    }
+    let number = elapsed_ms.checked_sub(2_400).filter(|ms| ms % 200 == 0)? / 200;
+    let flow = mix.resolver_query(LATER_QUERY_PORT, number);
+    let has_passed = number < LATER_QUERIES && pair.shard(&flow).start_flow(&flow).is_ok();
+    has_passed.then_some(Client { flow, due_at_ms: now_ms + ROUND_TRIP_MS, attempts: 1, awaits_answer: true })
+}
+
 fn answered_sessions(pair: &ShardedPair) -> u64 {
     let hot_lines = pair.nodes[0].iter().flat_map(|lab| lab.engine.shard_state.sessions.hot_lines());
     let is_answered = |state| matches!(State::from_u8(state), State::Established | State::Replied);
@@ -147,7 +173,7 @@ fn check(mix: &Mix) {
         }
     }
     let (filled, mut clients) = (answered_sessions(&pair), Vec::new());
-    let (mut client_count, mut nuisance_count, mut idle_displaced) = (0, 0, 0);
+    let (mut client_count, mut nuisance_count, mut idle_displaced, mut resolved) = (0, 0, 0, 0);
     for now_ms in (0..IDLE_MS + TRAFFIC_MS + ATTEMPTS_MAX * RETRY_MS).step_by(STEP_MS as usize) {
         let has_traffic = now_ms >= IDLE_MS;
         if now_ms % 2_000 == 0 {
@@ -183,6 +209,10 @@ fn check(mix: &Mix) {
                 client_count += 1;
             }
         }
+        if let Some(query) = run_resolver(&mut pair, mix, now_ms) {
+            clients.push(query);
+            resolved += 1;
+        }
         clients.retain_mut(|client| client.due_at_ms > now_ms || client.run(&mut pair, mix, now_ms));
         for ended in pair.step() {
             let is_in_use = [BUSY_PORT, STREAM_PORT].contains(&ended.tuple.dst_port);
@@ -200,8 +230,14 @@ fn check(mix: &Mix) {
             );
         }
     }
+    // Forged flows and new streams can use up the room, and other hosts then come first.
+    let is_room_left = !mix.do_streams_start_late && mix.nuisance.is_none_or(|it| it.1 != Sources::Forged);
+    assert!(
+        mix.loss_at_ms.is_none() || !is_room_left || resolved > LATER_QUERIES / 2,
+        "only {resolved} of the resolver's later queries have passed in {mix:?}"
+    );
     // The tenth of one source, the twentieth of the unanswered flows, and what real hosts needed.
-    let allowed = u64::from(CAPACITY) * 15 / 100 + client_count + mix.streams;
+    let allowed = u64::from(CAPACITY) * 15 / 100 + client_count + resolved + mix.streams;
     assert!(
         (1..=allowed).contains(&idle_displaced),
         "{idle_displaced} idle connections have ended in {mix:?}"
