@@ -63,6 +63,13 @@ impl Addr {
         }
     }
 
+    /// Returns true unless the address is private, link-local, or in the providers' shared range (RFC 6598).
+    pub fn is_public(self) -> bool {
+        !self.is_private()
+            && !self.is_ipv6_link_local()
+            && !matches!(self.to_v4(), Some([100, 64..=127, ..] | [169, 254, ..]))
+    }
+
     pub fn to_ip(self) -> IpAddr {
         match self.to_v4() {
             Some(v4) => IpAddr::V4(Ipv4Addr::from(v4)),

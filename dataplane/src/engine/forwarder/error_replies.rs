@@ -117,9 +117,8 @@ impl Transmitter<'_> {
 }
 
 impl VirtualAddressState {
-    /// Returns the source address of an error to `key.dst`. This is the node's own address, unless only its group has
-    /// one in the next hop's subnet. Providers would then filter the node's address, which is usually private.
-    /// A private address never replaces a public one of the same interface.
+    /// Returns the source address of an error to `key.dst`, which is the node's own address or its group's. Providers
+    /// filter private sources, so a public address wins. Otherwise, the node's does if it is in the next hop's subnet.
     pub(in crate::engine) fn icmp_error_source(
         &self,
         routes: &RouteSnapshot,
@@ -133,16 +132,13 @@ impl VirtualAddressState {
         // A link-local gateway does not show which subnet is valid beyond the link, but the destination does.
         let is_subnet_known: bool = hop.is_some() && !next_hop.is_ipv6_link_local();
         let target: Addr = if is_subnet_known { next_hop } else { key.dst };
-        let Some(shared) = self.nearest_address(port, target, now) else { return own };
+        let Some(shared) = self.nearest_address(port, target, key.dst.is_public(), now) else { return own };
         let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
-        let own_on_link: Option<Addr> = own.filter(|own| is_on_link(*own));
-        let is_own_valid: bool = match is_subnet_known {
-            true => {
-                is_on_link(next_hop)
-                    || own_on_link.is_some_and(|own| !own.is_private() && shared.is_private())
-            }
-            false => own_on_link.is_some_and(|own| !own.is_private() || shared.is_private()),
-        };
+        let is_own_valid: bool = own.is_some_and(|own| match (own.is_public(), shared.is_public()) {
+            (true, false) => true,
+            (false, true) if key.dst.is_public() => false,
+            _ => is_on_link(if is_subnet_known { next_hop } else { own }),
+        });
         if is_own_valid { own } else { Some(shared) }
     }
 }

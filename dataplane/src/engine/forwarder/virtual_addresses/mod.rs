@@ -100,15 +100,23 @@ impl VirtualAddressState {
     }
 
     /// Returns the routable virtual address on `port` that has the longest prefix in common with `target`. Prefers
-    /// the groups for which this node is active.
-    pub(super) fn nearest_address(&self, port: PortId, target: Addr, now: Now) -> Option<Addr> {
+    /// the groups for which this node is active, and then public addresses if `prefers_public` is set.
+    pub(super) fn nearest_address(
+        &self,
+        port: PortId,
+        target: Addr,
+        prefers_public: bool,
+        now: Now,
+    ) -> Option<Addr> {
         let candidates = self.configured.addresses.iter().filter(|entry| {
             entry.port == port
                 && entry.address.is_v4() == target.is_v4()
                 && !entry.address.is_ipv6_link_local()
         });
-        let nearest =
-            candidates.min_by_key(|entry| (!self.is_active(entry, now), entry.address.0 ^ target.0));
+        let nearest = candidates.min_by_key(|entry| {
+            let may_be_filtered: bool = prefers_public && !entry.address.is_public();
+            (!self.is_active(entry, now), may_be_filtered, entry.address.0 ^ target.0)
+        });
         nearest.map(|entry| entry.address)
     }
 
