@@ -62,6 +62,9 @@ for route, methods in document["paths"].items():
         check("get", route, params=parameters.get(route))
 
 check("post", "/v1/policy/backup", json={})
+candidate = {"file": "policy.toml", "text": check("get", "/v1/policy/text")["text"], "flow": parameters["/v1/explain"]}
+assert check("post", "/v1/explain/candidate", json=candidate)["nodes"][0]["verdict"] == "permit"
+assert check("post", "/v1/explain/candidate", 400, json={**candidate, "text": "[tpc]"})["diagnostics"]
 check("post", "/v1/drills/plan", json={"name": "switchover"})
 check("post", "/v1/sessions/clear", json={"query": {"protocol": "udp"}, "preview": True})
 check("post", "/v1/blocks/end", json={"prefix": "198.51.100.7/32"})

@@ -25,6 +25,7 @@ mod cluster_revert;
 mod cluster_store;
 mod demo;
 mod diagnostics;
+mod explain_candidate;
 mod fail_closed;
 mod fastpath;
 mod first_run;

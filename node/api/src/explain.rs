@@ -31,6 +31,30 @@ pub struct ExplainQuery {
     pub policy_active_at: Option<String>,
 }
 
+/// Request body of `POST /v1/explain/candidate`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ExplainCandidateRequest {
+    /// The file name, for diagnostics.
+    pub file: String,
+    /// Text of the candidate policy.
+    pub text: String,
+    /// The flow. Its `at` selects only the time of the candidate's schedules.
+    pub flow: ExplainQuery,
+}
+
+/// What the policy does with a flow.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum FlowVerdict {
+    /// The node forwards the flow, or admits it to one of its own services.
+    Permit,
+    /// The policy or a block drops the flow.
+    Deny,
+    /// The flow fails for another reason, is not subject to the policy, or has an `uncertain` step.
+    Unknown,
+}
+
 /// The response of `explain` for a flow.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainResponse {
@@ -51,12 +75,15 @@ pub struct Explanation {
     /// `forwarded`, `dropped`, `local` (to or from the node itself) or `direct` (the flow does not pass
     /// through this node).
     pub outcome: String,
+    /// The answer that `--expect` compares. Null if the member runs an older release.
+    #[serde(default)]
+    pub verdict: Option<FlowVerdict>,
     /// The drop reason as named by `drops`, or `service` if access to the node itself is denied. Null if the
     /// flow is not dropped.
     pub drop_reason: Option<String>,
     /// The matching rule, as `from/to/name`. Null if no rule decides the outcome.
     pub rule: Option<String>,
-    /// The policy revision that contains the rule.
+    /// The policy revision that contains the rule. Null for a candidate policy.
     #[serde(rename = "revision")]
     pub policy_revision: Option<u32>,
     /// The rule's line number in that revision.
@@ -79,8 +106,8 @@ pub struct Explanation {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct ExplainStep {
     /// The type of step: `addresses`, `balance`, `block`, `comes_in`, `translation`, `path`, `route`, `sender`, `services`,
-    /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `uplink`, `table`, `limit`, `leaves_as` or
-    /// `policy`. The explanation of a single host also uses `zone`.
+    /// `program`, `neighbour`, `reverse_path`, `zones`, `rule`, `uplink`, `table`, `limit`, `leaves_as`,
+    /// `timeout`, `policy`, `assumes` or `uncertain`. The explanation of a single host also uses `zone`.
     #[serde(rename = "about")]
     pub kind: String,
     /// A description of the step's result.

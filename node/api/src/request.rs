@@ -187,6 +187,8 @@ api_endpoints! {
     /// Traces a flow (`explain`).
     OperatorCaller: Explain QueryString "/v1/explain", api::ExplainQuery => api::ExplainResponse;
     MemberCaller: ExplainLocally QueryString "/v1/explain", api::ExplainQuery => api::Explanation;
+    /// Traces a flow under a policy that is not applied (`explain --policy`).
+    OperatorCaller: ExplainCandidate LargeJsonBody "/v1/explain/candidate", api::ExplainCandidateRequest => api::ExplainResponse;
     /// Lists events (`events`).
     OperatorCaller: Events QueryString "/v1/events", api::EventQuery => api::EventList;
     MemberCaller: LocalEvents QueryString "/v1/events", api::LocalEventQuery => api::LocalEvents;

@@ -1,18 +1,29 @@
 //! The `explain` command for a flow.
 
-use super::OutputFormat;
+use super::args::explain::PolicyTestArgs;
 use super::output::{format_duration, print, print_json};
+use super::policy::read_valid_policy;
+use super::{OutputFormat, explain_expect};
+use std::path::Path;
 use tidegate_api::client::ControlClient;
-use tidegate_api::exit::{CommandResult, Exit};
+use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::format_count;
 use tidegate_api::request;
 use tidegate_api::{
-    ExplainQuery, ExplainResponse, ExplainStep, Explanation, RecentDropInfo, SessionDetails,
-    UnansweredFlowInfo,
+    ExplainCandidateRequest, ExplainQuery, ExplainResponse, ExplainStep, Explanation, RecentDropInfo,
+    SessionDetails, UnansweredFlowInfo,
 };
 
-pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: &ExplainQuery) -> CommandResult {
-    let response: ExplainResponse = client.query(request::Explain, query).await?;
+pub(super) async fn run(
+    client: &ControlClient,
+    output: OutputFormat,
+    query: &ExplainQuery,
+    test: &PolicyTestArgs,
+) -> CommandResult {
+    let response: ExplainResponse = match request_trace(client, query, test.policy.as_deref()).await {
+        Err(failure) if test.expect.is_some() => return Err(explain_expect::as_error(failure)),
+        result => result?,
+    };
     match output {
         OutputFormat::Json => print_json(&response)?,
         _ => print(&format_explanation(&response, query.destination_port))?,
@@ -20,7 +31,24 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: &Ex
     for node in &response.unanswered_nodes {
         eprintln!("tidegate: cannot query node {} ({}); its results are not shown", node.node, node.reason);
     }
-    Ok(if response.unanswered_nodes.is_empty() { Exit::Ok } else { Exit::Degraded })
+    match test.expect {
+        Some(expectation) => explain_expect::check(&response, expectation),
+        None if response.unanswered_nodes.is_empty() => Ok(Exit::Ok),
+        None => Ok(Exit::Degraded),
+    }
+}
+
+/// A candidate has a path of its own, so that an older daemon refuses it instead of answering for its active policy.
+async fn request_trace(
+    client: &ControlClient,
+    query: &ExplainQuery,
+    candidate: Option<&Path>,
+) -> Result<ExplainResponse, CommandFailure> {
+    let Some(path) = candidate else { return client.query(request::Explain, query).await };
+    let (file, text) = read_valid_policy(path, "is not a valid policy")?;
+    client
+        .query(request::ExplainCandidate, &ExplainCandidateRequest { file, text, flow: query.clone() })
+        .await
 }
 
 /// Maximum number of recent drops shown per node. `-o json` lists them all.

@@ -44,6 +44,7 @@ pub mod drill;
 mod drops;
 mod events;
 mod explain;
+mod explain_expect;
 mod explain_host;
 mod gateway;
 mod groups;
@@ -256,6 +257,7 @@ async fn dispatch_async(
             destination: Some(destination),
             interface,
             at,
+            test,
         } => {
             let query = ExplainQuery {
                 protocol,
@@ -266,7 +268,7 @@ async fn dispatch_async(
                 ingress_interface: interface,
                 policy_active_at: at,
             };
-            explain::run(&client, output, &query).await
+            explain::run(&client, output, &query, &test).await
         }
         Command::Explain { protocol: address, .. } => explain_host::run(&client, output, &address).await,
         Command::Drops(arguments) => drops::run(&client, output, *arguments).await,

@@ -5,6 +5,7 @@ pub(crate) mod capture;
 pub(crate) mod cluster;
 pub(crate) mod drill;
 pub(crate) mod drops;
+pub(crate) mod explain;
 pub(crate) mod gateway;
 pub(crate) mod group;
 pub(crate) mod lists;
@@ -282,15 +283,16 @@ Examples:
     /// If you give only one address, the command shows how each node reaches that host. It also shows the
     /// host's sessions, and any of the host's recent flows that were dropped or got no reply.
     ///
-    /// The dataplane itself makes these decisions, with its current NAT mappings and limits. The exit code is
-    /// 0 whether the flow is permitted or denied, and 5 if a node does not respond.
+    /// The dataplane itself makes these decisions, with its current NAT mappings and limits. Without --expect,
+    /// the exit code is 0 whether the flow is permitted or denied, and 5 if a node does not respond.
     #[command(after_help = "\
 Examples:
   tidegate explain tcp 10.0.4.7 192.0.2.10:443
   tidegate explain 10.0.4.7
   tidegate explain icmp 10.0.4.7 192.0.2.10
   tidegate explain tcp [2001:db8::7]:40000 [2001:db8:1::1]:22 --interface dmz
-  tidegate explain tcp 10.0.4.7 192.0.2.10:443 --at '2026-01-31 03:12'")]
+  tidegate explain tcp 10.0.4.7 192.0.2.10:443 --at '2026-01-31 03:12'
+  tidegate explain tcp 10.0.4.7 192.0.2.10:22 --policy policy.toml --expect deny")]
     Explain {
         /// Protocol: tcp, udp, icmp, icmpv6, sctp, gre, esp or a number. To look up a host instead of a flow,
         /// give only the host's address.
@@ -317,6 +319,8 @@ Examples:
         /// A future time uses the current policy. The current zones and routes are always used.
         #[arg(long, value_name = "DURATION|TIME", requires = "source")]
         at: Option<String>,
+        #[command(flatten)]
+        test: explain::PolicyTestArgs,
     },
     /// Show drop counters by reason, or follow dropped flows live.
     ///

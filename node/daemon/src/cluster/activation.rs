@@ -245,7 +245,7 @@ impl<'a> PolicyActivator<'a> {
                 return self.report_activation_failure(journal_event, desired.revision, &error.to_string());
             }
         };
-        let bindings = NodeCore::port_bindings(&self.core.config, Some(&active_policy));
+        let bindings = NodeCore::port_bindings(&self.core.config, Some(&active_policy.policy));
         self.core.kernel_mirror.set_bindings(bindings.clone());
         self.replication.send_name_table_to_shards();
         // Load the address lists first, so that no rule is evaluated against a list that is still empty.

@@ -34,6 +34,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::TopHosts, hosts::top_talkers)
         .route_json(request::ExplainHost, explain::host::explain)
         .route_json(request::Explain, explain::explain)
+        .route_json(request::ExplainCandidate, explain::candidate::explain)
         .route_stream(request::Sessions, commands::list)
         .route_json(request::Session, commands::show)
         .route_json(request::SummarizeSessions, commands::summary)

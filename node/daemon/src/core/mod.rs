@@ -29,7 +29,7 @@ use crate::core::journal::EventJournal;
 use crate::core::list_store::AddressListStore;
 use crate::core::membership::ClusterMembership;
 use crate::core::schedule_clock::ScheduleClock;
-use crate::policy::{ActivePolicy, PolicyStore};
+use crate::policy::PolicyStore;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_config::Config;
@@ -75,8 +75,8 @@ pub(crate) struct NodeCore {
 impl NodeCore {
     /// Maps each configured interface to its zone ID in `policy`. An interface whose zone the policy does not
     /// declare gets no ID, and its packets are dropped (`no_zone`).
-    pub(crate) fn port_bindings(config: &Config, policy: Option<&ActivePolicy>) -> Vec<PortZoneBinding> {
-        let zone = |name: &str| policy?.policy.zones().iter().find(|z| *z.name == *name).map(|z| z.id);
+    pub(crate) fn port_bindings(config: &Config, policy: Option<&Policy>) -> Vec<PortZoneBinding> {
+        let zone = |name: &str| policy?.zones().iter().find(|z| *z.name == *name).map(|z| z.id);
         config
             .ports
             .iter()

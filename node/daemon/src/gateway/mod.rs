@@ -37,6 +37,7 @@ mod secret;
 mod unreachable;
 
 pub(crate) use reconcile::run_gateway;
+pub(crate) use routes::tunnel_routes;
 
 use crate::telemetry::flowlog::{FlowLogs, TunnelRecord};
 use arc_swap::ArcSwapOption;

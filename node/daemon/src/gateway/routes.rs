@@ -12,7 +12,7 @@ use tidegate_rules::{Policy, TUNNEL_MTU, TUNNEL_ZONE};
 /// Returns the tunnel routes. If `is_active` is true, this node is active and they end at the local gateway.
 /// Otherwise they lead through the redundancy group's virtual address on the inside interface, if this node
 /// has that interface.
-pub(super) fn tunnel_routes(core: &NodeCore, policy: &Policy, is_active: bool) -> TunnelRoutes {
+pub(crate) fn tunnel_routes(core: &NodeCore, policy: &Policy, is_active: bool) -> TunnelRoutes {
     let gateway_binding = policy.gateway().map(|it| (it.redundancy_group, &it.inside_interface));
     let Some((group, port)) =
         gateway_binding.or(policy.wireguard().map(|it| (it.redundancy_group, &it.inside_interface)))

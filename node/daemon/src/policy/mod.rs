@@ -265,13 +265,14 @@ impl PolicyStore {
 
     /// Gives the zones without `services` the meaning that they would have if `file` were activated. `sha256` is
     /// the hash of the text as it is stored.
+    /// Returns the zones whose ports keep their current lists.
     pub(crate) fn resolve_omitted_services(
         &self,
         file: &mut PolicyFile,
         sha256: &[u8; 32],
         origin: PolicyOrigin,
-    ) {
-        lock(&self.omitted_services).resolve(file, sha256, origin);
+    ) -> BTreeSet<String> {
+        lock(&self.omitted_services).resolve(file, sha256, origin).zones_with_unknown_services
     }
 
     fn resolve(&self, mut checked: CheckedPolicy, sha256: &[u8; 32], origin: PolicyOrigin) -> ResolvedPolicy {

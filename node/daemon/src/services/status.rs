@@ -44,10 +44,20 @@ impl ZoneServicesStatus {
 
     /// Returns the lists of the ports for which the active policy has none, by port name.
     pub(crate) fn kept_services(&self, core: &NodeCore) -> BTreeMap<String, Arc<ServiceList>> {
-        let (policy, mut memory) = (core.policy.active_policy(), lock(&self.memory));
-        let is_unknown =
-            |port: &&PortConfig| policy.as_ref().and_then(|it| memory::declared_services(it, port)).is_none();
-        let unknown = core.config.ports.iter().filter(is_unknown);
+        let policy = core.policy.active_policy();
+        self.kept_services_unless(core, |port| {
+            policy.as_ref().and_then(|it| memory::declared_services(it, port)).is_some()
+        })
+    }
+
+    /// Like [`Self::kept_services`], for a policy that has lists for the ports that `is_declared` accepts.
+    pub(crate) fn kept_services_unless(
+        &self,
+        core: &NodeCore,
+        is_declared: impl Fn(&PortConfig) -> bool,
+    ) -> BTreeMap<String, Arc<ServiceList>> {
+        let mut memory = lock(&self.memory);
+        let unknown = core.config.ports.iter().filter(|port| !is_declared(port));
         unknown.map(|port| (port.name.clone(), memory.record_mut(port).services_or_default())).collect()
     }
 

@@ -1,11 +1,14 @@
-//! Implements `explain`, which shows why a flow is forwarded or dropped on each node, now or at
-//! another time.
+//! Implements `explain`, which shows why a flow is forwarded or dropped on each node, now, at
+//! another time, or under a policy that is not applied.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | `trace` | The steps of a packet, in words |
 //! | `prediction` | Asking an engine for its decisions |
 //! | `other_time` | Tracing at an earlier or later time |
+//! | `candidate` | Tracing under a policy that is not applied |
+//! | `caveats` | What such a trace cannot take into account |
+//! | `verdict` | Whether a trace amounts to permit or deny |
 //! | `local_delivery` | Traffic to the node itself |
 //! | `uplink` | The uplink through which a flow most likely arrives |
 //! | `balance` | The node that carries a host |
@@ -19,6 +22,8 @@
 
 mod address_lists;
 mod balance;
+pub(super) mod candidate;
+mod caveats;
 pub(super) mod host;
 mod invalid_addresses;
 mod limits;
@@ -30,6 +35,7 @@ mod recent_failures;
 mod schedules;
 mod trace;
 mod uplink;
+mod verdict;
 
 use super::http::error::{ApiError, ApiResult};
 use super::sessions::cluster_wide;
@@ -40,13 +46,13 @@ use local_delivery::LocalDeliveryState;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::request::ExplainLocally;
-use tidegate_api::{ExplainQuery, ExplainResponse, ExplainStep, Explanation, SessionQuery};
+use tidegate_api::{ExplainQuery, ExplainResponse, ExplainStep, Explanation, FlowVerdict, SessionQuery};
 use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
-use tidegate_dataplane::engine::{Engine, FlowOutcome};
+use tidegate_dataplane::engine::{Engine, FlowOutcome, Surroundings};
 use tidegate_dataplane::route::{PortId, TUNNEL_PORT};
 
 use tidegate_dataplane::drops::DropReason;
-use tidegate_rules::{Policy, ScheduleTime};
+use tidegate_rules::{Policy, PolicyFile, ScheduleTime};
 use tokio::time::{Instant, sleep};
 use trace::{FlowTrace, FlowTracer, format_endpoint};
 
@@ -68,13 +74,19 @@ struct FlowToExplain {
 }
 
 impl FlowToExplain {
-    fn from_query(node: &Node, query: &ExplainQuery) -> Result<FlowToExplain, ApiError> {
+    /// `candidate` replaces the active policy in hints.
+    fn from_query(
+        node: &Node,
+        query: &ExplainQuery,
+        candidate: Option<&PolicyFile>,
+    ) -> Result<FlowToExplain, ApiError> {
         let protocol_number = parse_protocol(&query.protocol)?;
         let (src, dst) = (query.source.into(), query.destination.into());
         let mut tuple = Tuple { src, dst, src_port: 0, dst_port: 0, protocol: protocol_number };
         if query.source.is_ipv4() != query.destination.is_ipv4() {
-            let policy = node.core.policy.active_policy().filter(|_| tuple.is_nat64());
-            let prefix = policy.and_then(|it| it.policy_file.nat64.first().map(|entry| entry.prefix));
+            let active = node.core.policy.active_policy();
+            let file = candidate.or(active.as_ref().map(|it| &it.policy_file)).filter(|_| tuple.is_nat64());
+            let prefix = file.and_then(|it| it.nat64.first().map(|entry| entry.prefix));
             let help =
                 prefix.map(|it| format!("\n  help: through NAT64, the destination is {}", it.embed(dst)));
             return Err(ApiError::usage(format!(
@@ -123,9 +135,9 @@ impl FlowToExplain {
 /// Explains a flow on all forwarding nodes and lists its newest sessions. With `--at`, traces the flow on
 /// this node only, under the policy and the schedules of that time.
 pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<ExplainResponse> {
-    let flow = FlowToExplain::from_query(&node, &query)?;
+    let flow = FlowToExplain::from_query(&node, &query, None)?;
     if let Some(at) = &query.policy_active_at {
-        let nodes = vec![other_time::explain_at_time(&node, &flow, at).await?];
+        let nodes = vec![sign(&node, other_time::explain_at_time(&node, &flow, at).await?)];
         return Ok(ExplainResponse { nodes, ..ExplainResponse::default() });
     }
     let others = node.other_forwarding_nodes();
@@ -146,7 +158,8 @@ pub(super) async fn explain(node: Arc<Node>, query: ExplainQuery) -> ApiResult<E
 /// If a node is itself the packet's sender, changes the other nodes' traces to say that they never see the
 /// packet. A node to which the packet is addressed keeps its trace.
 fn mark_traces_not_seeing_packet(nodes: &mut [Explanation]) {
-    let is_sender = |it: &Explanation| it.steps.iter().any(|step| step.kind == trace::LOCAL_SENDER_STEP_KIND);
+    let is_sender =
+        |it: &Explanation| it.steps.iter().any(|step| step.kind == verdict::LOCAL_SENDER_STEP_KIND);
     let Some(sender) = nodes.iter().find(|it| is_sender(it)).map(|it| it.node.clone()) else { return };
     for it in nodes.iter_mut().filter(|it| it.outcome != "local") {
         let description = format!("this node never sees the packet, because node {sender} sends it directly");
@@ -155,6 +168,7 @@ fn mark_traces_not_seeing_packet(nodes: &mut [Explanation]) {
         *it = Explanation {
             outcome,
             steps,
+            verdict: Some(FlowVerdict::Unknown),
             drop_reason: None,
             rule: None,
             rule_line_number: None,
@@ -169,7 +183,7 @@ pub(super) async fn explain_on_behalf_of_member(
     node: Arc<Node>,
     query: ExplainQuery,
 ) -> ApiResult<Explanation> {
-    let flow = FlowToExplain::from_query(&node, &query)?;
+    let flow = FlowToExplain::from_query(&node, &query, None)?;
     explain_local(&node, &flow).await
 }
 
@@ -209,7 +223,6 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> ApiResult<Explanati
             explanation = trace_flow(node, flow).await?.explanation;
         }
     }
-    (explanation.node, explanation.node_id) = (node.name(), node.id());
     let tuple = flow.tuple;
     explanation.steps.splice(..0, balance::balance_step(node, tuple.src));
     let drops_between_hosts =
@@ -219,7 +232,13 @@ async fn explain_local(node: &Node, flow: &FlowToExplain) -> ApiResult<Explanati
         move |engine: &Engine| Vec::from_iter(engine.shard_state.inspector().find_unanswered(&tuple));
     explanation.last_unanswered_flow =
         recent_failures::unanswered_flows(node, unanswered_flows).await.into_iter().next();
-    Ok(explanation)
+    Ok(sign(node, explanation))
+}
+
+/// Completes a trace with its verdict and the node's name.
+fn sign(node: &Node, explanation: Explanation) -> Explanation {
+    let verdict: Option<FlowVerdict> = Some(verdict::verdict_of(&explanation));
+    Explanation { node: node.name(), node_id: node.id(), verdict, ..explanation }
 }
 
 /// Traces the flow under the active policy.
@@ -245,9 +264,9 @@ async fn trace_flow(node: &Node, flow: &FlowToExplain) -> ApiResult<FlowTrace> {
     let prediction = match prediction::predict_on_workers(&node.core.workers, query).await {
         Some(prediction) => prediction,
         None => {
-            trace.add_step("table", "the worker did not respond, so this trace ignores sessions and limits");
+            trace.add_uncertainty("the worker did not respond, so this trace ignores sessions and limits");
             let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
-            prediction::predict_under_policy(&policy, lists, &routes, &query)?
+            prediction::predict_under_policy(&policy, lists, &routes, Surroundings::default(), &query)?
         }
     };
     tracer.describe_prediction(flow, &query, &prediction, &mut trace);

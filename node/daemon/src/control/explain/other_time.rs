@@ -3,7 +3,7 @@
 
 use super::FlowToExplain;
 use super::local_delivery::LocalDeliveryState;
-use super::prediction::predict_under_policy;
+use super::prediction::{ask_for_surroundings, predict_under_policy};
 use super::trace::FlowTracer;
 use crate::control::cluster::{read_state_with_freshness_flag, require_cluster};
 use crate::control::events::parse_time_ms;
@@ -15,11 +15,23 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tidegate_api::timestamp::rfc3339_from_unix_ms;
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_config::policy::check_committed_policy;
+use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{FlowOutcome, FlowStep};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_rules::{Action, Policy, PolicyFile, ScheduleTime};
 use tidegate_sync::cluster::{ClusterState, Command, Revision, RevisionState};
 use tidegate_sync_net::blocking::run_blocking;
+
+/// Returns the Unix time in milliseconds that `--at` names.
+pub(super) fn parse_at_ms(at: &str, now: SystemTime) -> Result<u64, ApiError> {
+    parse_time_ms(at, now).ok_or_else(|| {
+        ApiError::usage(format!(
+            "--at {at}: invalid time\n  \
+             help: give a time relative to now, such as 10m (10 minutes ago), or a timestamp such as \
+             2026-01-31T03:00:00Z"
+        ))
+    })
+}
 
 /// Traces the flow under the policy that was active at the time `at`, or under the current one if that is in the future.
 pub(super) async fn explain_at_time(
@@ -28,13 +40,7 @@ pub(super) async fn explain_at_time(
     at: &str,
 ) -> Result<Explanation, ApiError> {
     let now: SystemTime = SystemTime::now();
-    let at_ms = parse_time_ms(at, now).ok_or_else(|| {
-        ApiError::usage(format!(
-            "--at {at}: invalid time\n  \
-             help: give a time relative to now, such as 10m (10 minutes ago), or a timestamp such as \
-             2026-01-31T03:00:00Z"
-        ))
-    })?;
+    let at_ms: u64 = parse_at_ms(at, now)?;
     if let Some(active) =
         node.core.policy.active_policy().filter(|_| UNIX_EPOCH + Duration::from_millis(at_ms) > now)
     {
@@ -44,7 +50,8 @@ pub(super) async fn explain_at_time(
             rfc3339_from_unix_ms(at_ms)
         );
         let names = node.core.policy.name_registry();
-        return trace_at_time(node, flow, at_ms, (&active.policy_file, &active.policy, &names), description);
+        return trace_at_time(node, flow, at_ms, (&active.policy_file, &active.policy, &names), description)
+            .await;
     }
     let (state, _) = read_state_with_freshness_flag(&require_cluster(node)?).await;
     let was_active = |it: &&Revision| {
@@ -77,16 +84,17 @@ pub(super) async fn explain_at_time(
     let mut names = NameRegistry::clone(&node.core.policy.name_registry());
     let policy = run_blocking(|| tidegate_rules::compile(&file, revision.number, &mut names));
     let policy = policy.map_err(|_| invalid_policy_error())?;
-    trace_at_time(node, flow, at_ms, (&file, &policy, &names), describe_revision(&state, revision))
+    trace_at_time(node, flow, at_ms, (&file, &policy, &names), describe_revision(&state, revision)).await
 }
 
-fn trace_at_time(
+async fn trace_at_time(
     node: &Node,
     flow: &FlowToExplain,
     at_ms: u64,
     (file, policy, names): (&PolicyFile, &Policy, &NameRegistry),
     description: String,
 ) -> Result<Explanation, ApiError> {
+    let surroundings = ask_for_surroundings(&node.core.workers).await?;
     let time: ScheduleTime = Some((at_ms / 1_000) as i64);
     let policy: Arc<Policy> = Arc::new(node.core.policy_with_current_address_lists(policy, time));
     let routes = node.core.kernel_mirror.subscribe_updates().borrow().snapshot.clone();
@@ -102,10 +110,14 @@ fn trace_at_time(
     let (mut trace, query) = tracer.trace_to_engine(flow);
     if let Some(query) = query {
         let lists = node.core.address_lists.subscribe_addresses().borrow().clone();
-        let mut prediction = predict_under_policy(&policy, lists, &routes, &query)?;
+        let mut prediction = predict_under_policy(&policy, lists, &routes, surroundings, &query)?;
         // The steps after the rule concern the present: the uplink, the neighbour, the limits and source NAT.
         let is_permit = |step: &FlowStep| matches!(step, FlowStep::Rule(it) if it.action == Action::Permit);
-        if let Some(index) = prediction.steps.iter().position(is_permit) {
+        let is_refused: bool = matches!(
+            prediction.outcome,
+            FlowOutcome::Dropped(DropReason::ReversePath | DropReason::PeerService)
+        );
+        if let Some(index) = prediction.steps.iter().position(is_permit).filter(|_| !is_refused) {
             prediction.steps.truncate(index + 1);
             prediction.outcome = FlowOutcome::Forwarded;
         }
@@ -113,7 +125,6 @@ fn trace_at_time(
     }
     let mut explanation: Explanation = trace.explanation;
     explanation.steps.insert(0, ExplainStep { kind: "policy".to_owned(), description, fails: false });
-    (explanation.node, explanation.node_id) = (node.name(), node.id());
     Ok(explanation)
 }
 

@@ -4,10 +4,8 @@ use crate::control::http::error::ApiError;
 use std::sync::Arc;
 use tidegate_dataplane::drops::DropReason;
 use tidegate_dataplane::engine::{
-    Engine, EngineConfig, FlowOutcome, FlowPrediction, FlowQuery, FlowStep, LimitKind,
+    Engine, FlowOutcome, FlowPrediction, FlowQuery, FlowStep, LimitKind, Surroundings,
 };
-use tidegate_dataplane::fragment::FragmentConfig;
-use tidegate_dataplane::group::VirtualAddresses;
 use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::{AddressListSnapshot, Policy};
@@ -51,32 +49,23 @@ fn most_severe(predictions: impl Iterator<Item = FlowPrediction>) -> Option<Flow
     predictions.max_by_key(|prediction| prediction.steps.iter().find_map(severity))
 }
 
+/// Asks a worker what it has learned about the node's peers and providers. All workers know the same.
+pub(super) async fn ask_for_surroundings(workers: &NodeWorkers) -> Result<Surroundings, ApiError> {
+    let answer = workers.run_on_worker(0, |engine: &mut Engine, _| engine.shard_state.surroundings()).await;
+    answer.map_err(|_| ApiError::degraded("worker 0 did not respond\n  help: see `tidegate status`"))
+}
+
 /// Asks a temporary engine, which enforces `policy` and has no sessions.
 pub(super) fn predict_under_policy(
     policy: &Arc<Policy>,
     lists: Arc<AddressListSnapshot>,
     routes: &Arc<RouteSnapshot>,
+    surroundings: Surroundings,
     query: &FlowQuery,
 ) -> Result<FlowPrediction, ApiError> {
-    let config = EngineConfig {
-        shard_index: 0,
-        shard_count: 1,
-        session_capacity: 1_024,
-        hash_key: [1, 2],
-        node_id: 0,
-        incarnation: 0,
-        extra_replica_slots: 0,
-        icmp_errors_per_s: 1,
-        fragment_config: FragmentConfig { max_datagrams: 1, ..FragmentConfig::default() },
-    };
-    let mut engine: Engine =
-        Engine::new(config, routes.clone()).map_err(|error| ApiError::degraded(error.to_string()))?;
-    engine.shard_state.set_address_lists(lists);
-    engine.set_policy(policy.clone());
-    let addresses = VirtualAddresses::of_groups(policy.groups(), |name| {
-        Some(routes.ports().find(|port| *port.name == *name)?.id)
-    });
-    engine.forwarder.set_virtual_addresses(&mut engine.shard_state, Arc::new(addresses));
+    let mut engine: Engine = Engine::temporary(policy.clone(), lists, routes)
+        .map_err(|error| ApiError::degraded(error.to_string()))?;
+    engine.shard_state.set_surroundings(surroundings);
     engine
         .forwarder
         .predict_flow(&engine.shard_state, query, Now(0))

@@ -6,6 +6,7 @@ mod steps;
 mod this_node;
 
 use super::local_delivery::LocalDeliveryState;
+use super::verdict::{LOCAL_SENDER_STEP_KIND, UNCERTAIN_STEP_KIND};
 use super::{FlowToExplain, address_lists, invalid_addresses};
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_dataplane::addr::{Addr, Tuple};
@@ -17,9 +18,6 @@ use tidegate_gateway::drops::TunnelDropReason;
 use tidegate_netlink::OwnPacketPath;
 use tidegate_rules::{Policy, PolicyDecision, PolicyFile, ScheduleTime};
 use tidegate_sync::cluster::lists::AddressLists;
-
-/// The label of the step that reports that this node is the flow's sender.
-pub(super) const LOCAL_SENDER_STEP_KIND: &str = "sender";
 
 /// Why the node's own packets for a tunnel are refused.
 const OWN_PACKETS_REFUSED: &str = "only the active VPN gateway can send its own packets through a tunnel, and it needs /dev/net/tun for that";
@@ -52,8 +50,8 @@ pub(super) struct FlowTrace {
     pub(super) real: Tuple,
     /// The destination before any translation.
     addressed: Addr,
-    zones: [ZoneId; 2],
-    decision: Option<PolicyDecision>,
+    pub(super) zones: [ZoneId; 2],
+    pub(super) decision: Option<PolicyDecision>,
     has_session: bool,
 }
 
@@ -70,6 +68,16 @@ impl FlowTrace {
             description: description.into(),
             fails: false,
         });
+    }
+
+    /// Records a premise of the result that the trace has not checked.
+    pub(super) fn add_assumption(&mut self, description: impl Into<String>) {
+        self.add_step("assumes", description);
+    }
+
+    /// Records why the result may be wrong. The trace then has no verdict.
+    pub(super) fn add_uncertainty(&mut self, description: impl Into<String>) {
+        self.add_step(UNCERTAIN_STEP_KIND, description);
     }
 
     fn add_failed_step(&mut self, kind: &str, description: impl Into<String>) {
@@ -114,7 +122,7 @@ impl FlowTracer<'_> {
     pub(super) fn trace_to_engine(&self, flow: &FlowToExplain) -> (FlowTrace, Option<FlowQuery>) {
         let FlowToExplain { tuple, is_source_port_assumed, ingress } = *flow;
         let mut trace = FlowTrace { real: tuple, addressed: tuple.dst, ..FlowTrace::default() };
-        trace.explanation.policy_revision = Some(self.policy.revision());
+        trace.explanation.policy_revision = self.revision();
         let Ok((ingress, zone)) = self.trace_arrival(&tuple, ingress, &mut trace) else {
             return (trace, None);
         };
@@ -198,6 +206,11 @@ impl FlowTracer<'_> {
     fn trace_blocked_prefixes(&self, flow: &Tuple, steps: &mut FlowTrace) -> Result<(), TraceEndedEarly> {
         address_lists::describe_blocked_prefix(self.address_lists, &[flow.src, flow.dst])
             .map_or(Ok(()), |description| Err(steps.drop_at_step("block", description, DropReason::Blocked)))
+    }
+
+    /// Returns `None` for a candidate, which is compiled as revision 0.
+    fn revision(&self) -> Option<u32> {
+        Some(self.policy.revision()).filter(|number| *number != 0)
     }
 
     fn is_policy_zone(&self, zone: ZoneId) -> bool {

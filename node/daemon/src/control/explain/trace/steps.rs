@@ -82,21 +82,24 @@ impl FlowTracer<'_> {
 
     fn describe_rule(&self, query: &FlowQuery, decision: PolicyDecision, trace: &mut FlowTrace) {
         trace.decision = Some(decision);
-        let (real, revision) = (trace.real, self.policy.revision());
+        let real: Tuple = trace.real;
+        let revision: String = self.revision().map_or("candidate".to_owned(), |it| format!("revision {it}"));
         let index: Option<usize> = self.policy.rules().iter().position(|rule| Some(rule.id) == decision.rule);
         let flow = Flow::translated(trace.zones, &query.tuple, &real);
         let retired: &str = address_lists::describe_retired_match(self.policy, flow);
-        for skipped in
-            schedules::describe_skipped_rules(self.policy, self.policy_file, self.time, flow, index)
-        {
-            trace.add_step("schedule", skipped);
+        let skipped: Vec<String> =
+            schedules::describe_skipped_rules(self.policy, self.policy_file, self.time, flow, index);
+        let is_timed: bool = index.is_some_and(|index| self.policy_file.rules[index].timing.is_some());
+        if self.time.is_none() && (is_timed || !skipped.is_empty()) {
+            trace.add_uncertainty("the result can change once the cluster's time is known");
         }
+        skipped.into_iter().for_each(|description| trace.add_step("schedule", description));
         let Some(index) = index else {
             let [from, to] = trace.zones.map(|zone| self.names.zone_name(zone));
             return trace.add_failed_step(
                 "rule",
                 format!(
-                    "no rule from zone {from} to zone {to} matches (policy revision {revision}): denied \
+                    "no rule from zone {from} to zone {to} matches (policy {revision}): denied \
                      by default{retired}"
                 ),
             );
@@ -112,7 +115,7 @@ impl FlowTracer<'_> {
         let list_matches =
             address_lists::describe_matching_entries(self.policy_file, self.address_lists, rule, &real);
         let description = format!(
-            "{name}, line {} of revision {revision}: {action}{list_matches}{}{timing}{retired}",
+            "{name}, line {} of {revision}: {action}{list_matches}{}{timing}{retired}",
             rule.line,
             nat64::describe_reach(self.policy_file, index, flow)
         );

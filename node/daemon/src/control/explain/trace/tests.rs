@@ -60,7 +60,10 @@ impl FlowTracer<'_> {
                 Arc::new(self.policy.with_address_lists(&Default::default())),
                 Arc::new(self.routes.clone()),
             );
-            let mut prediction = predict_under_policy(&policy, Arc::default(), &routes, &query).ok().unwrap();
+            let mut prediction =
+                predict_under_policy(&policy, Arc::default(), &routes, Default::default(), &query)
+                    .ok()
+                    .unwrap();
             adjust(&mut prediction);
             self.describe_prediction(&flow, &query, &prediction, &mut trace);
         }
