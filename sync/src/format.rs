@@ -20,6 +20,7 @@
 //! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
 //! | 11 | Policy: `virtual_mac` in `[[group]]`; `table` in `[[uplink]]`; `aging.displace_idle`. Replication: the latter's claim, and dormant sessions. Heartbeats: the peers that are owed restored sessions. |
 //! | 12 | Policy: `mss.all_tcp = "mtu"`; `[[schedule]]`; `schedule`, `expires` and `keep_sessions` in `[[rule]]`; `[[nat64]]`; `advertise_dns` in `[[group]]`. Replication: IPv6 sessions with a NAT tuple. Requests: the wall clock. |
+//! | 13 | Policy: a `[[virtual_service]]` whose port a `[[destination_nat]]` with `destination = "any"` covers. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -52,7 +53,7 @@ impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
     /// The newest format that this release supports. It can also read all earlier formats.
-    pub const NEWEST: Format = Format(12);
+    pub const NEWEST: Format = Format(13);
     /// The format from which a cluster applies fair share.
     pub const FIRST_WITH_FAIR_SHARE: Format = Format(7);
     /// The format from which session records carry the session's uplink.

@@ -30,10 +30,21 @@ use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
 const FORMAT_0_ARCHIVE: &[u8] = include_bytes!("../data/format-0.tar.gz");
 
 /// The newest format that added policy keys.
-pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(12);
+pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(13);
 
 /// Returns a policy that needs `NEWEST_POLICY_FORMAT`.
-fn newest_format_policy() -> String {
+pub(crate) fn newest_format_policy() -> String {
+    format!(
+        "{DEFAULT_POLICY}{}
+[[virtual_service]]\nname = 'names'\naddress = '10.81.1.254'\napplication = 'dns'
+[[destination_nat]]\nname = 'dns'\nfrom = 'outside'\ndestination = 'any'\nprotocol = 'udp'\ndestination_port = 53
+address = '10.81.2.10'\n",
+        tidegate_lab::lab::VIRTUAL_GROUP_TOML
+    )
+}
+
+/// Returns a policy that needs format 12, and leaves the lab's routing alone.
+fn clamping_policy() -> String {
     format!("{DEFAULT_POLICY}\n[mss]\nall_tcp = \"mtu\"\n")
 }
 
@@ -126,13 +137,15 @@ fn first_release_data_loads_and_forwards() {
     for node in nodes {
         wait_newest_format(node);
     }
-    apply_policy(lab.member(2), &newest_format_policy(), &[]).unwrap();
+    apply_policy(lab.member(2), &clamping_policy(), &[]).unwrap();
     // The Raft logs now contain entries in both formats.
     for node in nodes {
         node.terminate().unwrap();
         node.start(&StopFlag::default()).unwrap();
-        wait_enforced(node, &newest_format_policy());
+        wait_enforced(node, &clamping_policy());
     }
+    apply_policy_with_retry(lab.member(2), &newest_format_policy());
+    wait_enforced(lab.member(1), &newest_format_policy());
 }
 
 /// Fails if this release encodes format 0 differently from the older one. In a mixed cluster, the members'
@@ -316,9 +329,9 @@ mod two_releases {
             }
             upgrade_member(&lab, WITNESS, &newer);
             wait_newest_format(lab.member(first));
-            apply_policy_with_retry(lab.member(first), &newest_format_policy());
+            apply_policy_with_retry(lab.member(first), &clamping_policy());
             for node in [1, 2] {
-                wait_enforced(lab.member(node), &newest_format_policy());
+                wait_enforced(lab.member(node), &clamping_policy());
             }
             check_failover_of_each_node(&lab, |_| newer.clone());
         }

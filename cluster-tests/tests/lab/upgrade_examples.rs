@@ -8,7 +8,7 @@ use std::process::Command;
 
 use tidegate_policy::check;
 
-use crate::upgrade::{NEWEST_POLICY_FORMAT, release_binaries};
+use crate::upgrade::{NEWEST_POLICY_FORMAT, newest_format_policy, release_binaries};
 
 /// The newest cluster format of each release series.
 const RELEASE_FORMATS: [(&str, u16); 10] = [
@@ -96,7 +96,8 @@ mod two_releases {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("policy.toml");
         let (mut accepted, mut rejected, mut gaps) = (0, 0, Vec::new());
-        for (location, text) in toml_examples() {
+        let newest = ("the newest keys".to_owned(), newest_format_policy());
+        for (location, text) in toml_examples().into_iter().chain([newest]) {
             let text = with_missing_zones(text);
             // This skips node configurations, and fragments that lack more than their zones.
             let Some(policy) = check(&text, &location).parsed_policy else { continue };
