@@ -25,6 +25,7 @@ mod cluster_revert;
 mod cluster_store;
 mod demo;
 mod diagnostics;
+mod explain_candidate;
 mod fail_closed;
 mod fastpath;
 mod first_run;
@@ -123,6 +124,7 @@ mod both_hooks {
     mod asymmetric_routing;
     mod nat64;
     mod path_mtu;
+    mod public_port_user;
 }
 
 mod lab_itself {

@@ -89,6 +89,9 @@ pub struct FlowRecord {
     /// Source port, or the identifier of an ICMP query.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_port: Option<u16>,
+    /// The MAC address that sent the first packet. Only a new session or a denied flow has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_mac: Option<String>,
     pub destination: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_port: Option<u16>,
@@ -120,6 +123,9 @@ pub struct FlowRecord {
     /// The matched application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
+    /// True for a data connection that an ALG has admitted. Otherwise omitted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub opened_by_alg: Option<bool>,
     /// The policy revision that the rule and timeout come from.
     #[serde(rename = "revision", default, skip_serializing_if = "Option::is_none")]
     pub policy_revision: Option<u32>,
