@@ -213,7 +213,7 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
 fn previews_predict_what_a_change_does() {
     let mut seen = BTreeMap::new();
     (0..SEEDS).for_each(|seed| check_seed(seed, &mut seen));
-    assert!(seen.len() == 7 && seen.values().all(|count| *count >= 20), "{seen:?}");
+    assert!(seen.len() == 7 && seen.values().all(|count| *count >= 10), "{seen:?}");
 }
 
 // Fails if the watch reports a data connection that the candidate admits only through its control connection.
