@@ -78,8 +78,8 @@ pub use state::counters::{EngineCounters, QueuedPacketCounters, ReversePathDrop}
 pub use state::dummy_sessions::dummy_early_ageout_range_ms;
 pub use state::paths::UPLINK_LOSS_GRACE_MS;
 pub use state::peer_access::PeerAccess;
-pub use state::surroundings::Surroundings;
 pub use state::session_events::{SessionEvent, SessionEventKind};
+pub use state::surroundings::Surroundings;
 pub use state::{AckWatermarks, ShardState};
 
 use crate::fragment::FragmentConfig;

@@ -239,7 +239,9 @@ impl Node {
     /// Distributes a policy to the kernel mirror, replication and the workers. Returns the workers that have
     /// not acknowledged it yet.
     async fn distribute_policy(&self, active_policy: &Arc<ActivePolicy>, is_unconfirmed: bool) -> Vec<u16> {
-        self.core.kernel_mirror.set_bindings(NodeCore::port_bindings(&self.core.config, Some(&active_policy.policy)));
+        self.core
+            .kernel_mirror
+            .set_bindings(NodeCore::port_bindings(&self.core.config, Some(&active_policy.policy)));
         self.replication.send_name_table_to_shards();
         let policy = active_policy.policy.clone();
         let serial = match is_unconfirmed {
