@@ -37,7 +37,7 @@ pub enum PreviewVerdict {
     Permitted,
     /// Denied by this rule, or by default.
     Denied(Option<RuleId>),
-    /// Not forwarded for a reason other than the rules.
+    /// Kept from its server for a reason other than the rules.
     Dropped(DropReason),
 }
 
@@ -93,7 +93,27 @@ impl FlowPreview {
             return None;
         }
         if let Some(query) = self.query_that_repeats(flow) {
-            return self.candidate.predict(&query).as_ref().map(verdict_of);
+            let prediction: FlowPrediction = self.candidate.predict(&query)?;
+            let is_translated: bool =
+                prediction.steps.iter().any(|it| matches!(it, FlowStep::Translation(_)));
+            // An address that exists only through translation may still have a route, but no server.
+            let needs_translation: bool = flow.real.is_nat64()
+                || query.tuple != flow.tuple
+                || flow.real != flow.tuple
+                    && self
+                        .active
+                        .nat_rules()
+                        .is_some_and(|nat| nat.is_static_public_address(flow.tuple.dst));
+            return Some(match verdict_of(&prediction) {
+                PreviewVerdict::Permitted if needs_translation && !is_translated => {
+                    PreviewVerdict::Dropped(if flow.real.is_nat64() {
+                        DropReason::Nat64Refused
+                    } else {
+                        DropReason::NatMismatch
+                    })
+                }
+                verdict => verdict,
+            });
         }
         (self.active.judge_in_recorded_zones(flow) == PreviewVerdict::Permitted)
             .then(|| self.changed_translation(flow).map(PreviewVerdict::Dropped))

@@ -189,8 +189,10 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
 
         for (from, sent, started, verdict) in watched {
             let outcome = site.try_start(from, Tuple { src_port: ports.next().unwrap(), ..sent });
+            let misses_server = outcome.is_ok_and(|(_, it)| it.dst == sent.dst && it.dst != started.real.dst);
             let kind = match (verdict, outcome) {
-                (PreviewVerdict::Permitted, Ok(_)) => "permitted",
+                (PreviewVerdict::Permitted, Ok(_)) if !misses_server => "permitted",
+                (PreviewVerdict::Dropped(_), Ok(_)) if misses_server => "dropped",
                 (PreviewVerdict::Denied(Some(_)), Err(DropReason::PolicyDeny)) => "denied by rule",
                 (PreviewVerdict::Denied(None), Err(DropReason::PolicyDefault)) => "denied by default",
                 (PreviewVerdict::Dropped(predicted), Err(actual)) if predicted == actual => "dropped",
