@@ -94,9 +94,13 @@ impl Transmitter<'_> {
         let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, port) else { return };
         // Reversing destination NAT has replaced the source of a server's reply with the public address.
         let mut packet: Packet = *packet;
-        packet.tuple.src = packet::peek_tuple(data).map_or(packet.tuple.src, |received| received.src);
+        let received = packet::peek_tuple(data);
+        packet.tuple.src = received.map_or(packet.tuple.src, |received| received.src);
         let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
-        let Some(source) = self.virtual_addresses.icmp_error_source(&state.routes, &key, port, now) else {
+        let addressed: Addr = received.map_or(packet.tuple.dst, |received| received.dst);
+        let Some(source) =
+            self.virtual_addresses.icmp_error_source(&state.routes, &key, addressed, port, now)
+        else {
             return;
         };
         let limit: &mut RateLimit = match kind {
@@ -119,13 +123,23 @@ impl Transmitter<'_> {
 impl VirtualAddressState {
     /// Returns the source address of an error to `key.dst`, which is the node's own address or its group's. Providers
     /// filter private sources, so a public address wins. Otherwise, the node's does if it is in the next hop's subnet.
+    /// `addressed` is the destination of the packet that caused the error.
     pub(in crate::engine) fn icmp_error_source(
         &self,
         routes: &RouteSnapshot,
         key: &RouteKey,
+        addressed: Addr,
         port: PortId,
         now: Now,
     ) -> Option<Addr> {
+        // A packet from the Internet reaches a group's private address only through a router that translates it.
+        // That router expects the same address, and not the public one of another uplink.
+        if key.dst.is_public()
+            && !addressed.is_public()
+            && self.nearest_address(port, addressed, false, now) == Some(addressed)
+        {
+            return Some(addressed);
+        }
         let hop: Option<&NextHop> = routes.reply_hop(key, key.src, |candidate| candidate.id == port);
         let next_hop: Addr = hop.and_then(|hop| hop.gateway).unwrap_or(key.dst);
         let own: Option<Addr> = routes.interface_address_towards(key, port, next_hop);
@@ -135,7 +149,7 @@ impl VirtualAddressState {
         let Some(shared) = self.nearest_address(port, target, key.dst.is_public(), now) else { return own };
         let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
         let is_own_valid: bool = own.is_some_and(|own| match (own.is_public(), shared.is_public()) {
-            (true, false) => true,
+            (true, false) => key.dst.is_public() || is_on_link(own),
             (false, true) if key.dst.is_public() => false,
             _ => is_on_link(if is_subnet_known { next_hop } else { own }),
         });

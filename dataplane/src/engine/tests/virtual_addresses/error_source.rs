@@ -6,6 +6,11 @@ use crate::route::RouteKey;
 /// Returns the source of an error to `remote`. The node's address `own` is on the outside interface if it has a prefix
 /// length, and is otherwise borrowed from another interface.
 fn error_source(own: &str, group: &[&str], gateway: &str, remote: &str) -> Addr {
+    error_source_for(None, own, group, gateway, remote)
+}
+
+/// The same for a packet to `addressed`, which is an inside host by default.
+fn error_source_for(addressed: Option<&str>, own: &str, group: &[&str], gateway: &str, remote: &str) -> Addr {
     let mut lab = VirtualAddressLab::new().lab;
     let addresses = group.iter().map(|address| virtual_address(OUT, address)).collect();
     let addresses = VirtualAddresses { addresses, ..default_addresses() };
@@ -22,7 +27,12 @@ fn error_source(own: &str, group: &[&str], gateway: &str, remote: &str) -> Addr 
     let hop = NextHop { port: Some(OUT), gateway: Some(ip(gateway)), weight: 1, mtu: None };
     routes.add_route(default.parse().unwrap(), Route::Via(vec![hop]));
     let key = RouteKey::between(ip(host), ip(remote), None);
-    lab.engine.forwarder.virtual_addresses.icmp_error_source(&routes.build(), &key, OUT, lab.now).unwrap()
+    let addressed = ip(addressed.unwrap_or(host));
+    lab.engine
+        .forwarder
+        .virtual_addresses
+        .icmp_error_source(&routes.build(), &key, addressed, OUT, lab.now)
+        .unwrap()
 }
 
 fn public_host(gateway: &str) -> &'static str {
@@ -74,7 +84,16 @@ fn errors_prefer_public_address() {
 
 #[test]
 fn errors_to_private_hosts_keep_private_address() {
+    assert_eq!(error_source("203.0.113.1", &["10.1.0.254"], "10.1.0.9", "10.9.0.7"), ip("10.1.0.254"));
     for (own, expected) in [("10.1.0.1/24", "10.1.0.1"), ("10.2.0.1", "10.1.0.254")] {
         assert_eq!(error_source(own, &["10.1.0.254", "203.0.113.254"], "10.1.0.9", "10.9.0.7"), ip(expected));
     }
+}
+
+/// Fails if a provider's NAT router gets an error from the public address of another uplink, which it would drop.
+#[test]
+fn errors_behind_a_nat_router_keep_the_address_that_it_used() {
+    let source =
+        error_source_for(Some("10.1.0.254"), "203.0.113.1", &["10.1.0.254"], "10.1.0.9", "198.51.100.7");
+    assert_eq!(source, ip("10.1.0.254"));
 }
