@@ -338,7 +338,9 @@ async fn run_daemon(
             let stop_reason = signals.wait_for_shutdown(&node, &mut tasks).await;
             // Let routers move traffic away while this node still forwards and replicates.
             withdraw_tx.send_replace(true);
-            futures::future::join(OptionFuture::from(ready_file_task), node.flow_logs.flush_before_stop()).await;
+            // A node with a failed task must not keep its groups for the sake of the log.
+            let flush = (stop_reason != TASK_EXITED_REASON).then(|| node.flow_logs.flush_before_stop());
+            futures::future::join(OptionFuture::from(ready_file_task), OptionFuture::from(flush)).await;
             stop_reason
         } => stop_reason,
         () = replication::run_replication(node.core.clone(), node.replication.clone()) => TASK_EXITED_REASON,

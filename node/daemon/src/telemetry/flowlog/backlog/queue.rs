@@ -10,8 +10,9 @@ use tidegate_dataplane::time::Now;
 
 /// A destination that has not asked for a waiting record for this long is dead or stuck.
 const STALL_MS: u64 = 2_000;
-/// A denial is discarded after it has waited this long for a destination that works.
-const DENIAL_WAIT_MS_MAX: u64 = 10_000;
+/// A denial is discarded after it has waited this long for a destination that works. A full queue is sent sooner
+/// at the default rate.
+const DENIAL_WAIT_MS_MAX: u64 = 120_000;
 /// Minimum interval between two messages that only report the number of discarded records.
 const LOSS_REPORT_INTERVAL_MS: u64 = 1_000;
 /// Time for which `status` reports that the record of a session was lost.
@@ -196,8 +197,14 @@ impl DestinationQueue {
             self.turn == turn
                 && (len(priority) <= self.denial_lane_capacity / 2 || len(Closing) < self.capacity / 2)
         };
+        // Denials that keep up are no flood, and get every second turn while the closings have room.
+        let shares_rate: bool = self.turn % 2 == 1
+            && len(Denial).max(len(RepeatedDenial)) <= self.denial_lane_capacity / 2
+            && len(Closing) < self.capacity * 2 / 3;
         if has_turn(RepeatedDenial, 0) {
             [Normal, RepeatedDenial, Closing, Denial]
+        } else if shares_rate {
+            [Normal, Denial, RepeatedDenial, Closing]
         } else if has_turn(Denial, RESERVED_SHARE_DIVISOR / 2) {
             [Normal, Denial, Closing, RepeatedDenial]
         } else {

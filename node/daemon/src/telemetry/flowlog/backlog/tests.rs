@@ -58,7 +58,7 @@ fn run(backlog: &mut Backlog, seconds: std::ops::Range<u64>, load: &[(RecordPrio
 fn burst_of_closings_is_paced_and_delays_nothing_else() {
     let mut backlog = backlog(1);
     push(&mut backlog, Closing, 50_000, 0);
-    let first = run(&mut backlog, 0..10, &[(Normal, 20), (Denial, 5), (RepeatedDenial, 1)]);
+    let first = run(&mut backlog, 0..10, &[(Normal, 20), (Denial, 30), (RepeatedDenial, 1)]);
     assert!((9_950..=10_050).contains(&first.counts.iter().sum::<usize>()), "{first:?}");
     assert!(
         [Normal, Denial, RepeatedDenial].iter().all(|it| first.waits_ms[*it as usize] <= 100),
@@ -99,7 +99,10 @@ fn denials_outlast_an_outage_but_not_an_overload() {
     assert_eq!(run(&mut backlog, 60..61, &[]).counts[Denial as usize], 500);
     push(&mut backlog, Normal, 30_000, 61_000);
     push(&mut backlog, Denial, 500, 61_000);
-    assert_eq!(run(&mut backlog, 61..100, &[]).counts, [30_000, 0, 0, 0]);
+    assert_eq!(run(&mut backlog, 61..100, &[]).counts, [30_000, 0, 0, 500]);
+    push(&mut backlog, Normal, 5_000, 100_000);
+    push(&mut backlog, Denial, 500, 100_000);
+    assert_eq!(run(&mut backlog, 100..230, &[(Normal, 100)]).counts[Denial as usize], 0);
     assert_eq!(backlog.queues[0].discarded_records(), 500);
 }
 
