@@ -16,7 +16,9 @@ use crate::names::{RuleId, ZoneId};
 use crate::route::{PortId, RouteSnapshot};
 use crate::time::Now;
 use std::sync::Arc;
-use tidegate_rules::{Action, AddressListSnapshot, Flow, NatRules, Policy, ScheduleTime, TimedRules};
+use tidegate_rules::{
+    Action, AddressListSnapshot, Flow, NatRules, NodePorts, Policy, ScheduleTime, TimedRules,
+};
 
 /// A flow for which a node has created a session.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +94,9 @@ impl FlowPreview {
         if flow.is_alg_child {
             return None;
         }
+        if self.candidate.admits_to_virtual_service(flow) {
+            return Some(PreviewVerdict::Permitted);
+        }
         if let Some(query) = self.query_that_repeats(flow) {
             let prediction: FlowPrediction = self.candidate.predict(&query)?;
             let is_translated: bool =
@@ -111,6 +116,9 @@ impl FlowPreview {
                     } else {
                         DropReason::NatMismatch
                     })
+                }
+                PreviewVerdict::Permitted if self.loses_public_source(&query, &prediction) => {
+                    PreviewVerdict::Dropped(DropReason::NatMismatch)
                 }
                 verdict => verdict,
             });
@@ -132,6 +140,22 @@ impl FlowPreview {
             && prediction.steps.contains(&FlowStep::Zones(flow.zones))
             && (flow.real == tuple || prediction.steps.contains(&FlowStep::Translation(flow.real))))
         .then_some(query)
+    }
+
+    /// Returns true if the candidate would send the flow to a public server from a private address, which no reply
+    /// reaches, while the active policy gives it a public one.
+    fn loses_public_source(&self, query: &FlowQuery, candidate: &FlowPrediction) -> bool {
+        let new_source = |prediction: &FlowPrediction| {
+            prediction.steps.iter().find_map(|step| match step {
+                FlowStep::PublicSource(source) => Some(*source),
+                _ => None,
+            })
+        };
+        candidate.outcome == FlowOutcome::Forwarded
+            && new_source(candidate).is_none()
+            && !query.tuple.src.is_public()
+            && query.tuple.dst.is_public()
+            && self.active.predict(query).and_then(|it| new_source(&it)).is_some_and(|it| it.is_public())
     }
 
     /// Returns a reason if the candidate's NAT would not take the flow to the same server.
@@ -208,6 +232,18 @@ impl Engine {
 
     fn nat_rules(&self) -> Option<&NatRules> {
         self.shard_state.nat.nat_rules().map(|nat| &**nat)
+    }
+
+    /// The kernel takes such a flow before any engine sees it, and the `services` of the client's zone decide.
+    fn admits_to_virtual_service(&self, flow: &StartedFlow) -> bool {
+        let Some(policy) = &self.shard_state.policy else { return false };
+        let (Some(service), Some(services)) =
+            (policy.virtual_service_for(&flow.tuple), policy.zone_services(flow.zones[0]))
+        else {
+            return false;
+        };
+        let local: Tuple = Tuple { dst_port: service.local_port, ..flow.tuple };
+        services.find_permitting(&NodePorts::default(), &local).is_some()
     }
 
     fn judge_in_recorded_zones(&self, flow: &StartedFlow) -> PreviewVerdict {

@@ -193,6 +193,9 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
             let kind = match (verdict, outcome) {
                 (PreviewVerdict::Permitted, Ok(_)) if !misses_server => "permitted",
                 (PreviewVerdict::Dropped(_), Ok(_)) if misses_server => "dropped",
+                (PreviewVerdict::Dropped(DropReason::NatMismatch), Ok((_, it))) if !it.src.is_public() => {
+                    "dropped"
+                }
                 (PreviewVerdict::Denied(Some(_)), Err(DropReason::PolicyDeny)) => "denied by rule",
                 (PreviewVerdict::Denied(None), Err(DropReason::PolicyDefault)) => "denied by default",
                 (PreviewVerdict::Dropped(predicted), Err(actual)) if predicted == actual => "dropped",
