@@ -6,7 +6,7 @@ use tidegate_dataplane::drops::DropReason;
 /// The label of a step that names something that the trace could not take into account, and that may change its result.
 pub(super) const UNCERTAIN_STEP_KIND: &str = "uncertain";
 /// The drop reason of a flow that a zone's `services` list refuses.
-pub(super) const SERVICE_DROP_REASON: &str = "service";
+const SERVICE_DROP_REASON: &str = "service";
 /// The label of the step that reports that this node is the flow's sender.
 pub(super) const LOCAL_SENDER_STEP_KIND: &str = "sender";
 

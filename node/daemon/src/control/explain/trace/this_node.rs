@@ -2,7 +2,6 @@
 
 use super::{FlowTrace, FlowTracer, OWN_PACKETS_REFUSED, TraceEndedEarly};
 use crate::control::explain::local_delivery::ServiceVerdict;
-use crate::control::explain::verdict::SERVICE_DROP_REASON;
 use tidegate_dataplane::addr::{Addr, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
 
@@ -105,7 +104,7 @@ impl FlowTracer<'_> {
                         "zone {zone} has no `services` list, so its VPN peers and clients cannot reach this node"
                     );
                     steps.add_failed_step("services", description);
-                    return steps.finish_dropped(SERVICE_DROP_REASON);
+                    return steps.finish_dropped("service");
                 }
                 ServiceVerdict::Unrestricted => steps
                     .add_step("services", format!("access to this node from zone {zone} is not restricted")),
@@ -119,7 +118,7 @@ impl FlowTracer<'_> {
                 ServiceVerdict::Refused => {
                     let description = format!("no entry in {list} allows this traffic from {}", tuple.src);
                     steps.add_failed_step("services", description);
-                    return steps.finish_dropped(SERVICE_DROP_REASON);
+                    return steps.finish_dropped("service");
                 }
             }
         }
