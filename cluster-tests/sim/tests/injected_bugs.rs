@@ -3,10 +3,11 @@
 //!
 //! `cargo test --test injected_bugs` tests all bugs. The following arguments can be passed after `--`:
 //!
-//! - `members|sessions|groups FIRST SEEDS [BUG [VIOLATION]]` runs a range of seeds, and prints each one that fails.
+//! - `members|sessions|schedules|groups FIRST SEEDS [BUG [VIOLATION]]` runs a range of seeds, and prints each one that fails.
 //!   With `VIOLATION`, it prints only the first seed whose violation contains that text. It exits with status 0 if
 //!   it has printed a seed.
-//! - `story SEED [BUG]` prints the event log of the session simulation for one seed.
+//! - `story SEED [BUG]` prints the event log of the session simulation for one seed. `schedule-story` does so only
+//!   for its scenario with schedules.
 #![forbid(unsafe_code)]
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -41,7 +42,9 @@ fn main() -> ExitCode {
     let (command, rest) = arguments.split_first().map_or(("", &[][..]), |(first, rest)| (first, rest));
     let numbers: Vec<u64> = rest.iter().map_while(|number| number.parse().ok()).collect();
     // Anything without a seed is an argument of the test harness.
-    if numbers.is_empty() || !["members", "sessions", "groups", "story"].contains(&command) {
+    if numbers.is_empty()
+        || !["members", "sessions", "schedules", "groups", "story", "schedule-story"].contains(&command)
+    {
         return test_all_bugs();
     }
     if let Some(name) = rest.get(numbers.len())
@@ -56,16 +59,20 @@ fn main() -> ExitCode {
     match (command, &numbers[..]) {
         ("members", [first, seeds]) => search_seeds(run, *first, *seeds, expected),
         ("sessions", [first, seeds]) => search_seeds(sessions::run, *first, *seeds, expected),
+        ("schedules", [first, seeds]) => search_seeds(sessions::run_schedules, *first, *seeds, expected),
         ("groups", [first, seeds]) => search_seeds(groups::run, *first, *seeds, expected),
-        ("story", [seed]) => {
-            let (result, event_log) = sessions::run_with_log(*seed, true);
+        ("story" | "schedule-story", [seed]) => {
+            let run =
+                if command == "story" { sessions::run_with_log } else { sessions::run_schedules_with_log };
+            let (result, event_log) = run(*seed, true);
             event_log.iter().for_each(|line| println!("{line}"));
             println!("{}", result.map_or_else(|failure| failure.violation, |run| run.counts.to_string()));
             ExitCode::SUCCESS
         }
         _ => {
             eprintln!(
-                "usage: injected_bugs members|sessions|groups FIRST SEEDS [BUG [VIOLATION]], or story SEED [BUG]"
+                "usage: injected_bugs members|sessions|schedules|groups FIRST SEEDS [BUG [VIOLATION]], \
+                 or story|schedule-story SEED [BUG]"
             );
             ExitCode::from(2)
         }
@@ -108,6 +115,7 @@ fn test_bug(simulation: &str, bug: InjectedBug, violation: &str, known_seed: u64
     let without_bug = match simulation {
         "members" => run(seed).map(drop),
         "sessions" => sessions::run(seed).map(drop),
+        "schedules" => sessions::run_schedules(seed).map(drop),
         _ => groups::run(seed).map(drop),
     };
     without_bug

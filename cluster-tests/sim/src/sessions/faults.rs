@@ -79,8 +79,9 @@ impl SessionWorld {
         let local =
             NodeIncarnation { node: node_id, incarnation: incarnation as u32 * 0x100 + u32::from(node_id) };
         let mut node = SessionSimNode::start(local, now, &self.plan, &mut self.rng)?;
-        let revision = self.revision;
-        node.set_policy(revision, self.revision_denies[revision as usize])?;
+        if self.plan.starts_with_policy {
+            node.set_policy(self.revision, self.revision_denies[self.revision as usize])?;
+        }
         self.machines[node_index].node = Some(node);
         self.counts.node_starts += 1;
         self.log(None, || format!("node {} starts", node_index + 1));
@@ -123,13 +124,17 @@ impl SessionWorld {
     }
 
     pub(super) fn cut_paths(&mut self, paths: BTreeSet<(usize, usize)>) {
+        self.cut_paths_until_healed(paths);
+        self.schedule_heal();
+    }
+
+    pub(super) fn cut_paths_until_healed(&mut self, paths: BTreeSet<(usize, usize)>) {
         self.log(None, || {
             format!("cut: {:?}", paths.iter().map(|(a, b)| (a + 1, b + 1)).collect::<Vec<_>>())
         });
         for arrival in self.net.cut_paths(paths, self.time.now, &mut self.rng) {
             self.time.schedule(arrival.arrives_at, SessionSimEvent::StreamData(arrival));
         }
-        self.schedule_heal();
     }
 
     /// Partitions the network: either isolates the given node or splits the nodes into two random sets.

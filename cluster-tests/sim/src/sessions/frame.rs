@@ -98,6 +98,18 @@ pub(super) fn build(
     from_client: bool,
     segment: &SimSegment,
 ) -> Vec<u8> {
+    build_with_text(port, flow_index, tuple, from_client, segment, "")
+}
+
+/// Like [`build`], with a payload that begins with `text`.
+pub(super) fn build_with_text(
+    port: PortId,
+    flow_index: usize,
+    tuple: &FlowTuple,
+    from_client: bool,
+    segment: &SimSegment,
+    text: &str,
+) -> Vec<u8> {
     let (from, to) = if from_client { (tuple.client, tuple.server) } else { (tuple.server, tuple.client) };
     let l4_len: u16 = segment.len + if tuple.protocol == TCP { 20 } else { UDP_HEADER_AND_NUMBER_LEN };
     let mut out = Vec::with_capacity(54 + usize::from(l4_len));
@@ -136,6 +148,7 @@ pub(super) fn build(
         l4_offset + 6
     };
     out.extend((flow_index as u16).to_be_bytes());
+    out.extend(text.bytes());
     out.resize(l4_offset + usize::from(l4_len), 0x5a);
     let sum = fold_checksum(sum16(&out[addresses_offset..]) + u32::from(tuple.protocol) + u32::from(l4_len));
     out[checksum_offset..checksum_offset + 2].copy_from_slice(&sum);
@@ -188,10 +201,14 @@ pub(super) fn egress_port(bytes: &[u8]) -> PortId {
     PortId(bytes[11])
 }
 
-/// Returns true if a transmitted frame is a TCP reset that the node generated. A forwarded frame has a lower TTL.
+/// Returns true if a transmitted frame is a TCP reset that the node generated.
 pub(super) fn is_generated_reset(bytes: &[u8]) -> bool {
+    is_generated(bytes) && parse(bytes).is_some_and(|frame| frame.segment.has_flag(RST))
+}
+
+/// Returns true if the node has generated a transmitted frame. A forwarded frame has a lower TTL.
+pub(super) fn is_generated(bytes: &[u8]) -> bool {
     bytes.get(if is_ipv6(bytes) { 21 } else { 22 }) == Some(&INITIAL_TTL)
-        && parse(bytes).is_some_and(|frame| frame.segment.has_flag(RST))
 }
 
 /// Converts a session tuple of either direction to client/server form.

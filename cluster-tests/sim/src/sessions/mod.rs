@@ -6,6 +6,7 @@
 
 mod catch_up;
 mod check;
+mod clean_stop;
 mod counts;
 mod faults;
 mod flows;
@@ -27,6 +28,7 @@ mod restart;
 mod restart_hosts;
 mod route_faults;
 mod routing;
+mod schedules;
 mod tcp_endpoint;
 mod traffic;
 mod uplink_checks;
@@ -37,7 +39,7 @@ mod world;
 pub use counts::Counts;
 
 use super::net::Impairments;
-use super::{FailedSeed, SeedRun, catch_panic};
+use super::{CoverageCounters, FailedSeed, SeedRun, catch_panic};
 use catch_up::Absence;
 use oracle::SessionViolation;
 use world::{SessionSimEvent, SessionWorld, SimMachine};
@@ -64,25 +66,63 @@ pub fn run(seed: u64) -> Result<SeedRun<Counts>, FailedSeed> {
     run_with_log(seed, false).0
 }
 
-/// Runs the simulation for one seed. If `log_events` is set, also returns the event log, limited to global events
-/// and those of the flow that failed.
+/// Runs the simulation for one seed. If `log_events` is set, also returns the event log, limited to
+/// global events and those of the flow that failed.
 pub fn run_with_log(seed: u64, log_events: bool) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
-    let mut world = SessionWorld::new(seed, log_events);
-    let violation = catch_panic(|| {
-        match seed % SEEDS_PER_CATCH_UP {
-            0 => return world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
-            _ => world.simulate()?,
+    let (first, log) = run_scenario(seed, log_events, |world| simulate_replication(world, seed, log_events));
+    let Ok(mut run) = first else { return (first, log) };
+    match run_schedules_with_log(seed, log_events) {
+        (Ok(second), _) => {
+            run.counts.add(&second.counts);
+            run.trace_hash ^= second.trace_hash;
+            (Ok(run), log)
         }
-        let scenario: fn(&mut SessionWorld) -> Result<(), SessionViolation> = match seed {
-            _ if seed.is_multiple_of(SEEDS_PER_RESTART) => |it| it.simulate_restart(restart::Safeguards::ALL),
-            _ if seed.is_multiple_of(SEEDS_PER_IDLE_TABLE) => SessionWorld::simulate_idle_table,
-            _ => return Ok(()),
-        };
-        let first = std::mem::replace(&mut world, SessionWorld::new(seed, log_events));
-        (world.counts, world.time.trace_hash) = (first.counts, first.time.trace_hash);
-        scenario(&mut world)
-    })
-    .err();
+        failure => failure,
+    }
+}
+
+/// Runs only the scenario with schedules, which [`run`] includes.
+///
+/// # Errors
+/// Returns the broken promise.
+pub fn run_schedules(seed: u64) -> Result<SeedRun<Counts>, FailedSeed> {
+    run_schedules_with_log(seed, false).0
+}
+
+/// Like [`run_with_log`], for the scenario of [`run_schedules`].
+pub fn run_schedules_with_log(
+    seed: u64,
+    log_events: bool,
+) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
+    run_scenario(seed, log_events, schedules::simulate)
+}
+
+fn simulate_replication(
+    world: &mut SessionWorld,
+    seed: u64,
+    log_events: bool,
+) -> Result<(), SessionViolation> {
+    match seed % SEEDS_PER_CATCH_UP {
+        0 => return world.simulate_catch_up(Absence::ALL[seed as usize % Absence::ALL.len()]),
+        _ => world.simulate()?,
+    }
+    let scenario: fn(&mut SessionWorld) -> Result<(), SessionViolation> = match seed {
+        _ if seed.is_multiple_of(SEEDS_PER_RESTART) => |it| it.simulate_restart(clean_stop::Safeguards::ALL),
+        _ if seed.is_multiple_of(SEEDS_PER_IDLE_TABLE) => SessionWorld::simulate_idle_table,
+        _ => return Ok(()),
+    };
+    let first = std::mem::replace(world, SessionWorld::new(seed, log_events));
+    (world.counts, world.time.trace_hash) = (first.counts, first.time.trace_hash);
+    scenario(world)
+}
+
+fn run_scenario(
+    seed: u64,
+    log_events: bool,
+    scenario: impl FnOnce(&mut SessionWorld) -> Result<(), SessionViolation>,
+) -> (Result<SeedRun<Counts>, FailedSeed>, Vec<String>) {
+    let mut world = SessionWorld::new(seed, log_events);
+    let violation = catch_panic(|| scenario(&mut world)).err();
     let failed_flow = violation.as_ref().and_then(|f| f.flow);
     let event_log = world.event_log.take().unwrap_or_default();
     let is_relevant = |flow: Option<usize>| flow.is_none() || flow == failed_flow;

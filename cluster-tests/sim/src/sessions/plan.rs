@@ -56,6 +56,10 @@ pub(super) struct SessionSimPlan {
     /// The contents of the policy's `[aging]` table.
     pub(super) aging_keys: &'static str,
     pub(super) format: Format,
+    /// The maximum interval between two polls of an idle worker, in microseconds.
+    pub(super) idle_poll_interval_us: u64,
+    /// False if the scenario gives the nodes policies of its own.
+    pub(super) starts_with_policy: bool,
 }
 
 /// A single fault that lasts until the nodes have drawn different conclusions about the same sessions.
@@ -115,6 +119,8 @@ impl SessionSimPlan {
             sends_resets: false,
             aging_keys: "early_ageout = 1795",
             format: Format::NEWEST,
+            idle_poll_interval_us: 4_000,
+            starts_with_policy: true,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
         let mut side_rng = Rng::new(rng.clone().next());

@@ -121,7 +121,15 @@ pub(super) fn compile(
     plan: &SessionSimPlan,
     names: &mut NameRegistry,
 ) -> Result<Arc<Policy>, String> {
-    let report = tidegate_policy::check(&policy_toml(revision, denies, plan), "sim.toml");
+    compile_text(&policy_toml(revision, denies, plan), revision, names)
+}
+
+pub(super) fn compile_text(
+    text: &str,
+    revision: u32,
+    names: &mut NameRegistry,
+) -> Result<Arc<Policy>, String> {
+    let report = tidegate_policy::check(text, "sim.toml");
     let file = report.parsed_policy.ok_or_else(|| format!("the simulation's policy: {:?}", report.errors))?;
     let compiled = tidegate_rules::compile(&file, revision, names);
     compiled.map(Arc::new).map_err(|error| format!("the simulation's policy: {error:?}"))

@@ -125,7 +125,25 @@ impl TcpEndpoint {
         (Some(self.pure_ack()), event)
     }
 
-    fn pure_ack(&self) -> SimSegment {
+    /// Like `receive`, but a RST needs the exact sequence number (RFC 5961), and a keepalive gets an answer.
+    pub(super) fn receive_strictly(&mut self, segment: &SimSegment) -> (Option<SimSegment>, EndpointEvent) {
+        let offset: i32 = segment.seq.wrapping_sub(self.rcv_nxt) as i32;
+        let is_answered: bool = match segment.has_flag(RST) {
+            _ if !self.synchronized || offset == 0 => return self.receive(segment),
+            true => offset > 0,
+            false if segment.seq_len() == 0 && offset < 0 => true,
+            false => return self.receive(segment),
+        };
+        (is_answered.then(|| self.pure_ack()), EndpointEvent::Nothing)
+    }
+
+    /// Returns the unacknowledged segment, for a host that never gives up.
+    pub(super) fn repeat(&mut self) -> Option<SimSegment> {
+        self.retransmissions = 0;
+        self.retransmit().map(|(segment, _)| segment)
+    }
+
+    pub(super) fn pure_ack(&self) -> SimSegment {
         SimSegment { flags: ACK, seq: self.snd_nxt, ack: self.rcv_nxt, len: 0 }
     }
 

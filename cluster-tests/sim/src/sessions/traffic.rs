@@ -13,9 +13,7 @@ use tidegate_dataplane::route::PortId;
 
 /// The maximum latency between a host and a node, in microseconds.
 const MAX_HOST_DELAY_US: u64 = 1_500;
-/// The maximum interval between two polls of an idle worker, in microseconds. `BUSY_POLL_INTERVAL_US` is the same for a
-/// busy worker.
-const IDLE_POLL_INTERVAL_US: u64 = 4_000;
+/// The maximum interval between two polls of a busy worker, in microseconds.
 const BUSY_POLL_INTERVAL_US: u64 = 300;
 
 impl SessionWorld {
@@ -208,7 +206,7 @@ impl SessionWorld {
         }
         self.send_streams(node_index);
         let has_work = self.unpaused_node(node_index).is_some_and(|node| node.has_queued_work());
-        let delay = if has_work { BUSY_POLL_INTERVAL_US } else { IDLE_POLL_INTERVAL_US };
+        let delay = if has_work { BUSY_POLL_INTERVAL_US } else { self.plan.idle_poll_interval_us };
         let when = now + self.rng.range(delay / 2, delay);
         self.schedule_poll(node_index, when);
         Ok(())
