@@ -35,6 +35,11 @@ pub struct ClusterLivenessView {
     /// True if some firewall node of the cluster is unreachable. That node may still be running on the other
     /// side of a partition.
     pub has_unreachable_members: bool,
+    /// True if this node and the live members, including witnesses, are a majority. Otherwise the others can commit a
+    /// policy of which this node hears nothing.
+    pub has_quorum: bool,
+    /// The newest policy revision that this node or a reachable member knows to be committed, or 0.
+    pub newest_policy_revision: u32,
     pub restart: RestartProgress,
 }
 
@@ -71,6 +76,8 @@ impl ClusterLivenessView {
             alive_nodes,
             failure_detection_ms,
             has_unreachable_members: false,
+            has_quorum: true,
+            newest_policy_revision: 0,
             restart: RestartProgress::default(),
         }
     }

@@ -196,6 +196,8 @@ pub enum DeletionClaim {
     Displacement,
     /// The node displaced an established session under `aging.displace_idle`, which needs format 11.
     IdleDisplacement,
+    /// An edge has ended the session under this version of the policy. Peers that agree reset the connection too.
+    Edge(PolicyVersion),
 }
 
 impl DeletionClaim {
@@ -205,7 +207,9 @@ impl DeletionClaim {
             DeletionClaim::UnconfirmedExpiry
             | DeletionClaim::Displacement
             | DeletionClaim::IdleDisplacement => EndReason::Aged,
-            DeletionClaim::UplinkLoss | DeletionClaim::PolicyDenial(_) => EndReason::Denied,
+            DeletionClaim::UplinkLoss | DeletionClaim::PolicyDenial(_) | DeletionClaim::Edge(_) => {
+                EndReason::Denied
+            }
         }
     }
 }

@@ -101,6 +101,13 @@ impl PolicyLog {
         self.get(self.last_confirmed_revision_number)
     }
 
+    /// Returns the newest revision that has expired since the last confirmed one, or 0.
+    pub fn rolled_back_revision(&self) -> u32 {
+        let mut unconfirmed =
+            self.iter().rev().take_while(|it| it.number > self.last_confirmed_revision_number);
+        unconfirmed.find(|it| it.state == RevisionState::Expired).map_or(0, |it| it.number)
+    }
+
     /// Returns the revision that is awaiting confirmation, if any, and its confirmation timeout.
     pub fn awaiting_confirmation(&self) -> Option<(&Revision, ConfirmTimeout)> {
         let newest = self.get(self.newest_revision_number)?;

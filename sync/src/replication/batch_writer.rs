@@ -13,7 +13,8 @@ use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::replica::{
-    DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord, SessionSupplement,
+    DeletionClaim, DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord,
+    SessionSupplement,
 };
 use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
@@ -159,6 +160,12 @@ impl BatchWriter {
     /// Appends a session deletion. Omits its claim if the cluster format does not include claims.
     pub fn add_deletion(&mut self, deletion: &DeletionRecord) {
         if let Some(claim) = deletion.claim.filter(|_| self.format >= Format::FIRST_WITH_REPAIR) {
+            let claim: DeletionClaim = match claim {
+                DeletionClaim::Edge(version) if self.format < Format::FIRST_WITH_EDGE_CLAIMS => {
+                    DeletionClaim::PolicyDenial(version)
+                }
+                claim => claim,
+            };
             let record = wire_deletion(deletion, wire_tuple_v6(&deletion.tuple));
             return self.add_item(&WireBatchItem::ClaimedDeletion(record, claim.into()));
         }

@@ -208,6 +208,7 @@ impl From<DeletionClaim> for WireClaim {
             DeletionClaim::PolicyDenial(version) => (3, version.revision, version.lists_raft_index),
             DeletionClaim::Displacement => (4, 0, 0),
             DeletionClaim::IdleDisplacement => (5, 0, 0),
+            DeletionClaim::Edge(version) => (6, version.revision, version.lists_raft_index),
         };
         WireClaim { kind, revision: revision.into(), lists_raft_index: lists_raft_index.into() }
     }
@@ -224,6 +225,7 @@ impl WireClaim {
             3 => Some(DeletionClaim::PolicyDenial(version)),
             4 => Some(DeletionClaim::Displacement),
             5 => Some(DeletionClaim::IdleDisplacement),
+            6 => Some(DeletionClaim::Edge(version)),
             _ => None,
         }
     }

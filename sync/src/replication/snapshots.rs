@@ -140,6 +140,7 @@ fn add_batches(snapshot: &mut Snapshot) {
         ("idle", DeletionClaim::IdleDisplacement),
         ("uplink", DeletionClaim::UplinkLoss),
         ("policy", DeletionClaim::PolicyDenial(PolicyVersion { revision: 42, lists_raft_index: 43 })),
+        ("edge", DeletionClaim::Edge(PolicyVersion { revision: 42, lists_raft_index: 43 })),
     ] {
         let deletion = DeletionRecord { reason: claim.reason(), claim: Some(claim), ..deletion };
         add_batch(snapshot, &format!("deletion with {name} claim"), |writer| writer.add_deletion(&deletion));

@@ -106,6 +106,8 @@ pub(in crate::engine) struct ResetQueue {
     pub(in crate::engine) last_standby_at: Now,
     /// True if the sweep last saw this node active for all groups.
     pub(in crate::engine) is_node_active: bool,
+    /// True if the sweep last saw this node active for some group. Only a policy with timed rules updates this.
+    pub(in crate::engine) is_active_for_any_group: bool,
     pub(in crate::engine) held: HeldResets,
 }
 
@@ -116,6 +118,7 @@ impl ResetQueue {
             probes: PacedQueue::new(error_replies_per_s.div_ceil(ERROR_REPLIES_PER_PROBE)),
             last_standby_at: Now(0),
             is_node_active: false,
+            is_active_for_any_group: false,
             held: HeldResets::default(),
         }
     }

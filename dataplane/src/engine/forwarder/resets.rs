@@ -8,23 +8,23 @@ use crate::drops::DropReason;
 use crate::engine::ageing::{QueuedReset, ResetStep, RoutedReset};
 use crate::engine::forwarder::egress::generated_packet_egress;
 use crate::engine::forwarder::park::may_reject_sessionless;
+use crate::engine::limits::RESETS_AFTER_EDGE_MS;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::packet_context::is_opening_packet;
+use crate::engine::state::edges::EdgeAction;
 use crate::engine::{Forwarder, Frame, SessionFilter, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::TcpReset;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::route::{Egress, NextHop, PacketTuples, RouteResolution};
 use crate::session::record::{cold_flag, local_flag};
+use crate::session::replica::DeletionClaim;
 use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 use arrayvec::ArrayVec;
 use tidegate_rules::{Action, Flow, PolicyDecision, TimedRules};
 
-/// Time after an edge in which a segment of a connection that it has ended gets resets. The first resets can have
-/// outdated sequence numbers, if another node forwarded the connection.
-const RESETS_AFTER_EDGE_MS: u64 = 30_000;
 /// Time that a standalone node needs to open its ports and read its routes. It restores its sessions before that.
 const STARTUP_MS: u64 = 2_000;
 
@@ -53,7 +53,9 @@ impl Forwarder {
         }
         if reason == DropReason::TcpNoSession
             && may_reject_sessionless(state)
-            && (policy_requires_reset(state, ctx) || was_ended_by_recent_edge(state, ctx))
+            && (policy_requires_reset(state, ctx)
+                || was_reset_at_edge(state, ctx)
+                || was_ended_by_recent_edge(state, ctx))
         {
             self.transmitter().send_reset_or_unreachable(state, frame.data(), ctx, now);
             if let Err(Some(await_verdict)) = self.send_reset_to_receiver(state, ctx, now) {
@@ -170,9 +172,12 @@ impl Transmitter<'_> {
         let is_midstream = matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & (tcp_flags::SYN | tcp_flags::RST) == 0);
         let policy_sends_resets =
             state.policy.as_ref().is_some_and(|policy| policy.tcp().replies_to_sessionless_packets);
-        let follows_edge =
-            || is_edge_recent(state) && state.policy().is_some_and(|it| !it.is_blocked(ctx.tuple.src));
-        if is_midstream && (policy_sends_resets || follows_edge()) && may_reject_sessionless(state) {
+        let follows_edge = |state: &mut ShardState| {
+            was_reset_at_edge(state, ctx)
+                || may_answer_after_edge(state)
+                    && state.policy().is_some_and(|it| !it.is_blocked(ctx.tuple.src))
+        };
+        if is_midstream && (policy_sends_resets || follows_edge(state)) && may_reject_sessionless(state) {
             self.send_reset_or_unreachable(state, data, ctx, now);
         }
         Verdict::Drop(DropReason::NatMismatch)
@@ -181,7 +186,7 @@ impl Transmitter<'_> {
     /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
     ///
     /// Resets both endpoints of a TCP connection if `action` is reject, if an edge denies it, or if it would otherwise
-    /// continue in reverse. While the resets wait for a neighbour or the outbox, the session forwards nothing.
+    /// continue in reverse. While the resets must wait, the session forwards nothing.
     pub(super) fn revoke_session(
         &mut self,
         state: &mut ShardState,
@@ -193,22 +198,36 @@ impl Transmitter<'_> {
         if !state.ownership().may_revoke(slot) {
             return;
         }
-        if would_be_readmitted_in_reverse(state, slot) {
-            if !self.reset_both_endpoints(state, slot, trigger) {
-                return;
+        let is_denied_by_time: bool = state.evaluator().is_denied_by_time(slot);
+        let is_edge: bool = is_denied_by_time && state.evaluator().has_crossed_edge(slot);
+        let may_end: bool = match is_denied_by_time.then(|| state.ending().edge_action(slot)) {
+            Some(EdgeAction::Pause) => false,
+            Some(EdgeAction::LeaveToPeers) => true,
+            _ if would_be_readmitted_in_reverse(state, slot) => {
+                self.reset_both_endpoints(state, slot, trigger)
             }
-        } else if state.evaluator().is_denied_by_edge(slot) {
-            if state.clock.0 >= STARTUP_MS
-                || !state.sessions.cold_lines(slot).has_local_flag(local_flag::RESTORED)
-            {
-                state.ending().end_at_edge(slot);
+            _ if is_edge => {
+                let is_restored: bool = state.sessions.cold_lines(slot).has_local_flag(local_flag::RESTORED);
+                (state.clock.0 >= STARTUP_MS || !is_restored) && state.ending().queue_edge_resets(slot)
             }
+            _ if action == Action::Reject && is_open_connection(state, slot) => {
+                let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return };
+                resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
+                true
+            }
+            _ => true,
+        };
+        if !may_end {
             return;
-        } else if action == Action::Reject && is_open_connection(state, slot) {
-            let Some(resets) = resets_for_both_endpoints(state, slot, trigger) else { return };
-            resets.iter().for_each(|(reset, egress)| self.send_reset(state, reset, egress, state.clock));
         }
-        let claim = state.evaluator().denial_claim(slot);
+        // The time can make any revision deny a session, including one that the cluster has replaced.
+        let claim: Option<DeletionClaim> = if is_edge {
+            Some(DeletionClaim::Edge(state.evaluator().policy_version()))
+        } else if is_denied_by_time {
+            Some(DeletionClaim::PolicyDenial(state.evaluator().policy_version()))
+        } else {
+            state.evaluator().denial_claim(slot)
+        };
         state.ending().end_session_with_claim(slot, EndReason::Denied, claim);
     }
 
@@ -291,23 +310,38 @@ fn policy_requires_reset(state: &ShardState, ctx: &PacketContext) -> bool {
     }
 }
 
+fn is_resettable_segment(ctx: &PacketContext) -> bool {
+    matches!(&ctx.packet.l4_info, L4::Tcp(segment) if segment.flags & tcp_flags::RST == 0)
+        && ctx.packet.fragmentation == Fragment::Unfragmented
+}
+
 /// Returns `None` for a RST, a fragment, and a packet that is for this node or has no route.
 fn egress_zone_if_resettable(state: &ShardState, ctx: &PacketContext) -> Option<ZoneId> {
-    let L4::Tcp(segment) = &ctx.packet.l4_info else { return None };
-    let is_resettable = segment.flags & tcp_flags::RST == 0
-        && ctx.packet.fragmentation == Fragment::Unfragmented
-        && !state.routes.is_local_address(ctx.tuple.dst);
+    let is_resettable = is_resettable_segment(ctx) && !state.routes.is_local_address(ctx.tuple.dst);
     is_resettable.then(|| ctx.best_egress_zone(&state.routes))?
 }
 
-fn is_edge_recent(state: &ShardState) -> bool {
-    state.activation.last_edge.is_some_and(|(at, _)| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
-        && state.policy().is_some_and(|policy| !policy.is_time_unknown())
+/// Returns true if this node has recently reset the segment's sender at an edge, and no block has come since.
+fn was_reset_at_edge(state: &ShardState, ctx: &PacketContext) -> bool {
+    state.policy().is_some_and(|policy| {
+        policy.has_timed_rules()
+            && state.limits.shared().was_recently_reset(&ctx.packet.tuple, state.clock)
+            && !policy.is_blocked(ctx.tuple.src)
+            && !policy.is_blocked(ctx.tuple.dst)
+    }) && is_resettable_segment(ctx)
 }
 
-/// Returns true shortly after an edge, if only the time denies the segment's connection in one of its directions.
-fn was_ended_by_recent_edge(state: &ShardState, ctx: &PacketContext) -> bool {
-    let Some(policy) = state.policy().filter(|_| is_edge_recent(state)) else { return false };
+/// Returns true if an edge is recent, and this node may reset connections that it does not know.
+fn may_answer_after_edge(state: &mut ShardState) -> bool {
+    state.activation.last_edge.is_some_and(|(at, _)| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
+        && state.policy().is_some_and(|policy| !policy.is_time_unknown())
+        && state.ending().may_reset_by_time(false)
+}
+
+/// Returns true shortly after an edge, if only the time denies the segment's connection in one of its directions. This
+/// covers the connections that this node never had, or has not reset itself.
+fn was_ended_by_recent_edge(state: &mut ShardState, ctx: &PacketContext) -> bool {
+    let (true, Some(policy)) = (may_answer_after_edge(state), state.policy()) else { return false };
     let Some(to_zone) = egress_zone_if_resettable(state, ctx) else { return false };
     [([ctx.zone, to_zone], ctx.tuple), ([to_zone, ctx.zone], ctx.tuple.reversed())].iter().any(
         |(zones, tuple)| {

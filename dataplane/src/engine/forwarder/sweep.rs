@@ -47,6 +47,10 @@ impl Forwarder {
         self.unreachable_ports.end_unused_sessions(state);
         if elapsed_ms > 0 {
             state.reset_queue.is_node_active = self.is_active_for_all_groups(state);
+            state.reset_queue.is_active_for_any_group = state.policy().is_some_and(|policy| {
+                policy.has_timed_rules()
+                    && policy.groups().iter().any(|it| self.virtual_addresses.is_active_for_group(it.id, now))
+            });
             if !state.reset_queue.is_node_active || self.virtual_addresses.are_hosts_shared() {
                 state.reset_queue.last_standby_at = now;
             }

@@ -17,6 +17,7 @@
 //! | `candidates` | The search for finished sessions to displace |
 //! | `rate_limit` | The token bucket for what the engine itself sends |
 //! | `hit` | The description of a limit that was reached |
+//! | `recent_resets` | The hosts that were reset at an edge |
 //! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
 
 mod admission;
@@ -28,6 +29,7 @@ mod fair_share;
 mod handshakes;
 mod hit;
 mod rate_limit;
+mod recent_resets;
 mod shared;
 mod sketch;
 mod syn_flood;
@@ -40,6 +42,7 @@ pub(in crate::engine) use candidates::{
 pub(in crate::engine) use fair_share::SESSIONS_PER_FREE_SLOT_FOR_GROUP;
 pub use hit::{DisplacementObstacle, LimitHit, LimitKind, NewFlow};
 pub use rate_limit::RateLimit;
+pub(in crate::engine) use recent_resets::RESETS_AFTER_EDGE_MS;
 pub(in crate::engine) use shared::KeyKind;
 pub use shared::SharedLimitState;
 pub(in crate::engine) use sketch::{CountChange, KeyHash};

@@ -32,6 +32,8 @@ pub struct SharedLimitState {
     pub(super) rate_buckets: DeadlineMap,
     /// For each source that has answered a SYN challenge, the time until which it is trusted.
     pub(super) verified_sources: DeadlineMap,
+    /// For each host that was reset at an edge, the time until which its segments are answered.
+    pub(super) recent_resets: DeadlineMap,
 }
 
 impl SharedLimitState {
@@ -48,6 +50,7 @@ impl SharedLimitState {
             limit_counts: CountSketch::default(),
             rate_buckets: DeadlineMap::default(),
             verified_sources: DeadlineMap::default(),
+            recent_resets: DeadlineMap::default(),
         }
     }
 
@@ -62,6 +65,9 @@ impl SharedLimitState {
         }
         if policy.has_syn_flood_limit() {
             self.verified_sources.allocate();
+        }
+        if policy.has_timed_rules() {
+            self.recent_resets.allocate();
         }
     }
 

@@ -30,6 +30,10 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) is_unconfirmed: bool,
     /// True if the policy may be stale because the cluster may have committed a newer one.
     pub(in crate::engine) is_stale: bool,
+    /// The newest revision that the cluster has rolled back, or 0. The active policy supersedes it and all before it.
+    pub(in crate::engine) rolled_back_revision: u32,
+    /// Time at which the newest revision in the cluster view last changed.
+    pub(in crate::engine) newest_revision_changed_at: Now,
     /// Time at which this node joined the cluster.
     pub(in crate::engine) joined_cluster_at: Now,
     /// If the policy restores earlier contents, the time in which they were last active.
@@ -51,6 +55,8 @@ impl Activation {
             activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
+            rolled_back_revision: 0,
+            newest_revision_changed_at: Now(0),
             joined_cluster_at: Now(0),
             restored_period: None,
             history: VecDeque::new(),

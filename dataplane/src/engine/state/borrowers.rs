@@ -133,7 +133,7 @@ borrower! {
 }
 
 borrower! {
-    /// Ends a session, and releases what every component holds for it (`ending`).
+    /// Ends a session, and releases what every component holds for it (`ending`, `edges`).
     pub(in crate::engine) struct Ending {
         writes {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,

@@ -49,21 +49,6 @@ impl Ending<'_> {
         self.end_session_with_claim(slot, EndReason::Aged, Some(DeletionClaim::IdleDisplacement));
     }
 
-    /// Ends a session that an edge has denied, and queues the resets for an open connection. Does nothing while the
-    /// queue is full, so the sweep finds the session again.
-    pub(in crate::engine) fn end_at_edge(&mut self, slot: SlotId) {
-        self.leave_fastpath(slot);
-        let hot = self.sessions.hot(slot);
-        if hot.protocol == proto::TCP && !State::from_u8(hot.connection_state).is_closing() {
-            if !self.reset_queue.has_room_for_session() {
-                return;
-            }
-            let resets = self.resets_for(slot, EndReason::Denied);
-            self.push_resets(resets, true);
-        }
-        self.end_session_with_claim(slot, EndReason::Denied, None);
-    }
-
     /// Queues the resets of a displaced session, unless a peer's refusal has removed its tombstone.
     pub(super) fn release_held_resets(&mut self, id: SessionId, is_confirmed: bool) {
         if let Some(resets) = self.reset_queue.held.release(id)
@@ -81,7 +66,7 @@ impl Ending<'_> {
         }
     }
 
-    fn push_resets(
+    pub(super) fn push_resets(
         &mut self,
         SessionResets { resets, step, was_on_standby }: SessionResets,
         is_confirmed: bool,
@@ -96,7 +81,7 @@ impl Ending<'_> {
         self.evaluator().needs_resets(slot).then(|| self.resets_for(slot, reason))
     }
 
-    fn resets_for(&self, slot: SlotId, reason: EndReason) -> SessionResets {
+    pub(super) fn resets_for(&self, slot: SlotId, reason: EndReason) -> SessionResets {
         let was_on_peer: bool = !self.replication.was_last_packet_local(self.sessions, slot);
         let idle_ms: u64 = u64::from(self.sessions.hot(slot).idle_ms(self.clock.wrapping_ms_u32()));
         let was_on_standby = was_on_peer
@@ -112,7 +97,7 @@ impl Ending<'_> {
         SessionResets { resets: self.router().resets(slot), step, was_on_standby }
     }
 
-    fn is_replicated(&self, slot: SlotId) -> bool {
+    pub(super) fn is_replicated(&self, slot: SlotId) -> bool {
         self.replication.is_enabled()
             && !self.sessions.is_local_only(slot)
             && (self.sessions.is_shared_with_peer(slot)
@@ -126,7 +111,7 @@ impl Ending<'_> {
             && self.policy.as_ref().is_some_and(|it| !it.tcp().syn_check || it.tcp().has_unchecked_rules)
     }
 
-    fn leave_fastpath(&mut self, slot: SlotId) {
+    pub(super) fn leave_fastpath(&mut self, slot: SlotId) {
         self.sessions.unoffload(slot);
         if self.sessions.cold_lines(slot).has_local_flag(local_flag::TCP_STATE_STALE) {
             self.apply_fastpath_tcp_flags(slot);

@@ -14,7 +14,6 @@ use crate::session::replica::{DeletionClaim, PolicyVersion};
 use crate::session::{Direction, State};
 use crate::table::SlotId;
 use crate::time::Now;
-use std::cmp::Ordering;
 use tidegate_rules::timeouts::TimeoutClass;
 use tidegate_rules::{Action, Flow, NatRules, Policy, PolicyDecision, TimedRules};
 
@@ -174,9 +173,10 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Returns true if the time denies the session, and an edge has passed since it was last permitted.
-    pub(in crate::engine) fn is_denied_by_edge(&self, slot: SlotId) -> bool {
-        self.activation.has_crossed_edge(self.sessions.hot(slot).policy_stamp) && self.is_denied_by_time(slot)
+    /// Returns true if an edge has passed since the session was last permitted, or a peer may have ended it at one.
+    pub(in crate::engine) fn has_crossed_edge(&self, slot: SlotId) -> bool {
+        self.activation.has_crossed_edge(self.sessions.hot(slot).policy_stamp)
+            || self.replication.has_refused_claim(slot)
     }
 
     /// Returns true if a session that the active policy does not permit must be kept, because the denial may
@@ -193,7 +193,7 @@ impl Evaluator<'_> {
             && !(self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
                 && self.is_denied_by_time(slot));
         let is_policy_outdated: bool = self.replication.is_enabled()
-            && self.sessions.cold_lines(slot).policy_revision > policy.revision()
+            && self.lacks_revision(self.sessions.cold_lines(slot).policy_revision)
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
         let hot = self.sessions.hot(slot);
         if !is_policy_outdated && !is_unconfirmed || is_multicast_session(hot) {
@@ -232,7 +232,20 @@ impl Evaluator<'_> {
         self.policy.as_ref().map_or(0, |p| p.revision())
     }
 
-    pub(super) fn policy_version(&self) -> PolicyVersion {
+    /// Returns true if `revision` is newer than the active policy, and the cluster is not known to have rolled it back.
+    pub(super) fn lacks_revision(&self, revision: u32) -> bool {
+        revision > self.policy_revision().max(self.activation.rolled_back_revision)
+    }
+
+    /// Returns true if the active policy and lists have replaced `version`.
+    pub(super) fn supersedes(&self, version: PolicyVersion) -> bool {
+        match version.revision == self.policy_revision() {
+            true => self.policy_version() > version,
+            false => !self.lacks_revision(version.revision),
+        }
+    }
+
+    pub(in crate::engine) fn policy_version(&self) -> PolicyVersion {
         PolicyVersion {
             revision: self.policy_revision(),
             lists_raft_index: self.activation.address_lists.raft_index,
@@ -243,10 +256,9 @@ impl Evaluator<'_> {
     /// of the rules or lists that was committed during the session's life is final, and so is a block.
     pub(in crate::engine) fn denial_claim(&self, slot: SlotId) -> Option<DeletionClaim> {
         let cold = self.sessions.cold_lines(slot);
-        let may_be_outdated: bool = match cold.policy_revision.cmp(&self.policy_revision()) {
-            Ordering::Less => false,
-            Ordering::Equal => cold.created_ms as i64 > self.activation.lists_changed_at.0 as i64,
-            Ordering::Greater => true,
+        let may_be_outdated: bool = match cold.policy_revision == self.policy_revision() {
+            true => cold.created_ms as i64 > self.activation.lists_changed_at.0 as i64,
+            false => self.lacks_revision(cold.policy_revision),
         };
         (may_be_outdated && !self.policy_decision(slot)?.is_address_blocked)
             .then(|| DeletionClaim::PolicyDenial(self.policy_version()))

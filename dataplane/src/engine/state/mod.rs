@@ -28,6 +28,7 @@ pub(super) mod borrowers;
 pub(super) mod counters;
 mod displacement;
 pub(super) mod dummy_sessions;
+pub(super) mod edges;
 mod ending;
 pub(super) mod evaluate;
 pub(super) mod events;
@@ -222,6 +223,12 @@ impl ShardState {
             self.policy.replace(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
         self.reload_min_replication_age();
         previous
+    }
+
+    /// Sets the newest revision that the cluster has rolled back, or 0. A rollback that this node made on its own does
+    /// not count. Call this before activating a policy, and activate the same policy again if only this has changed.
+    pub fn set_rolled_back_revision(&mut self, revision: u32) {
+        self.activation.rolled_back_revision = revision;
     }
 
     /// Replaces the active policy with the same one at another time ([`Policy::at_time`]). This is no activation, so

@@ -253,8 +253,8 @@ impl SessionSettings<'_> {
             ..decision
         };
         if decision.action == Action::Permit
-            && (cold.policy_revision < policy.revision()
-                || cold.policy_revision == policy.revision() && policy.has_timed_rules())
+            && !self.evaluator().lacks_revision(cold.policy_revision)
+            && (cold.policy_revision != policy.revision() || policy.has_timed_rules())
         {
             self.record_rule(slot, &decision);
         }

@@ -10,6 +10,8 @@ use crate::packet::L4;
 use std::collections::BTreeSet;
 use tidegate_rules::{AddressListSnapshot, AddressRanges, ScheduleTime};
 
+mod cluster;
+
 const EXPIRES: &str = "expires = '1970-01-01T00:01:40Z'";
 const BEFORE: ScheduleTime = Some(99);
 const AFTER: ScheduleTime = Some(100);

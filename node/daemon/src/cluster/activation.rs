@@ -120,10 +120,13 @@ impl<'a> PolicyActivator<'a> {
     async fn run(mut self, memberships: &mut watch::Receiver<Option<LocalClusterMember>>) {
         let membership: &ClusterMembership = &self.core.membership;
         membership.update_policy_enforcement(|enforcement| *enforcement = Default::default());
+        // The revision numbers of an earlier cluster mean nothing here.
+        self.core.update_delivery.set_rolled_back_revision(0);
         let _node_id_tasks = self.spawn_set_engine_node_id();
         loop {
             let desired = self.desired_policy().await;
             let revision_key = desired.as_ref().map(|w| (w.revision, w.text_sha256));
+            let rolled_back_revision: u32 = desired.as_ref().map_or(0, |it| it.rolled_back_revision);
             if self.last_handled_revision != Some(revision_key) {
                 membership.update_policy_enforcement(|enforcement| {
                     (enforcement.committed_revision, enforcement.activation_error) = (revision_key, None)
@@ -134,6 +137,7 @@ impl<'a> PolicyActivator<'a> {
             } else if desired.is_some_and(|it| it.confirm_deadline.is_none()) {
                 self.core.update_delivery.confirm_policy();
             }
+            self.core.update_delivery.set_rolled_back_revision(rolled_back_revision);
             let acked = async {
                 match &self.pending_activation {
                     Some(pending) => {

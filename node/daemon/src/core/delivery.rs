@@ -35,6 +35,8 @@ pub(crate) struct DesiredPolicy {
     pub(crate) policy: Option<Arc<Policy>>,
     /// The policy is awaiting confirmation and may be rolled back.
     is_unconfirmed: bool,
+    /// The newest revision that the cluster has rolled back, or 0.
+    rolled_back_revision: u32,
 }
 
 /// Sends updates to the workers and tracks what each worker has acknowledged.
@@ -61,8 +63,7 @@ impl UpdateDelivery {
         updates: watch::Receiver<MirrorUpdate>,
         tasks: &mut JoinSet<()>,
     ) -> UpdateDelivery {
-        let (desired_policy, _) =
-            watch::channel(DesiredPolicy { delivery_serial: 0, policy, is_unconfirmed: false });
+        let (desired_policy, _) = watch::channel(DesiredPolicy { policy, ..DesiredPolicy::default() });
         let (pressure, _) = watch::channel(TablePressure::default());
         let syn_cookie_secret: Arc<watch::Sender<Option<SynCookieSecret>>> = Arc::default();
         let virtual_addresses = watch::Sender::<Arc<VirtualAddresses>>::default();
@@ -155,11 +156,21 @@ impl UpdateDelivery {
         });
     }
 
+    /// Records the newest revision that the cluster has rolled back. A new rollback delivers the policy again, which
+    /// ends the sessions that only the undone revisions permitted.
+    pub(crate) fn set_rolled_back_revision(&self, revision: u32) {
+        self.desired_policy.send_if_modified(|desired| {
+            let is_new: bool = std::mem::replace(&mut desired.rolled_back_revision, revision) < revision;
+            desired.delivery_serial += u64::from(is_new);
+            is_new
+        });
+    }
+
     fn publish_policy(&self, policy: Option<Arc<Policy>>, is_unconfirmed: bool) -> u64 {
         let mut delivery_serial = 0;
         self.desired_policy.send_modify(|desired| {
             delivery_serial = desired.delivery_serial + 1;
-            *desired = DesiredPolicy { delivery_serial, policy, is_unconfirmed };
+            *desired = DesiredPolicy { delivery_serial, policy, is_unconfirmed, ..*desired };
         });
         delivery_serial
     }
@@ -265,7 +276,7 @@ async fn deliver_policies(
             () = deliver_edges(&workers, worker, delivered.as_deref(), &clock) => {}
         }
         loop {
-            let DesiredPolicy { delivery_serial, policy, is_unconfirmed } =
+            let DesiredPolicy { delivery_serial, policy, is_unconfirmed, rolled_back_revision } =
                 desired.borrow_and_update().clone();
             let time: ScheduleTime = clock.now();
             let [outgoing, policy] =
@@ -278,6 +289,7 @@ async fn deliver_policies(
                 // An edge since the last check must still reset its connections.
                 outgoing.iter().for_each(|it| engine.shard_state.switch_timed_rules(it, now));
                 let previous_lists = engine.shard_state.set_address_lists(lists.borrow().clone());
+                engine.shard_state.set_rolled_back_revision(rolled_back_revision);
                 match incoming {
                     Some(policy) if is_unconfirmed => (previous_lists, engine.set_unconfirmed_policy(policy)),
                     Some(policy) => (previous_lists, engine.set_policy(policy)),

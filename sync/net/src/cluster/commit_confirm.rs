@@ -49,21 +49,25 @@ impl CommitConfirmTracker {
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
         let Some((revision, left_ms)) = self.timer.remaining_time(log, now_ms) else {
             self.rolled_back_locally = false;
-            return enforced_policy(log.active_revision()?, None, None);
+            return enforced_policy(log, log.active_revision()?, None, None);
         };
         if now.saturating_sub(self.quorum_changed_at) >= self.quorum_debounce_time {
             self.rolled_back_locally = !has_quorum && (self.rolled_back_locally || left_ms == 0);
         }
         match self.rolled_back_locally {
-            true => enforced_policy(log.last_confirmed_revision()?, Some(revision), None),
-            false => {
-                enforced_policy(log.active_revision()?, None, now.checked_add(Duration::from_millis(left_ms)))
-            }
+            true => enforced_policy(log, log.last_confirmed_revision()?, Some(revision), None),
+            false => enforced_policy(
+                log,
+                log.active_revision()?,
+                None,
+                now.checked_add(Duration::from_millis(left_ms)),
+            ),
         }
     }
 }
 
 fn enforced_policy(
+    log: &PolicyLog,
     revision: &Revision,
     locally_rolled_back_revision: Option<u32>,
     confirm_deadline: Option<Duration>,
@@ -73,6 +77,7 @@ fn enforced_policy(
         text: revision.text.clone()?,
         text_sha256: revision.sha256,
         locally_rolled_back_revision,
+        rolled_back_revision: log.rolled_back_revision(),
         confirm_deadline,
     })
 }
@@ -167,6 +172,22 @@ mod tests {
         assert_eq!(revisions_at(&mut tracker, &log, 14, true), (1, Some(2)));
         log.apply(Command::ConfirmPolicy { revision: 2 });
         assert_eq!(revisions_at(&mut tracker, &log, 15, true), (2, None));
+    }
+
+    #[test]
+    fn only_committed_rollback_counts_as_rolled_back() {
+        let (mut log, mut tracker) = (TestLog::new(), new_tracker());
+        let mut poll = |log: &TestLog, elapsed_s: u64| {
+            let policy =
+                tracker.poll_active_policy(&log.0.policy, START + Duration::from_secs(elapsed_s), false);
+            policy.map(|it| (it.revision, it.rolled_back_revision)).unwrap()
+        };
+        log.apply_unconfirmed(1, "two");
+        assert_eq!([poll(&log, 0), poll(&log, 20)], [(2, 0), (1, 0)]);
+        log.apply(Command::ExpirePolicy { revision: 2 });
+        assert_eq!(poll(&log, 21), (1, 2));
+        log.apply_unconfirmed(1, "three");
+        assert_eq!([poll(&log, 22), poll(&log, 40)], [(3, 2), (1, 2)]);
     }
 
     #[test]

@@ -248,7 +248,7 @@ fn publish_active_policy(shared: &SharedMemberState, tracker: &mut CommitConfirm
     };
     shared.active_policy.send_if_modified(|published| {
         let key = |p: &crate::member::health::EnforcedPolicy| {
-            (p.revision, p.locally_rolled_back_revision, p.confirm_deadline.is_some())
+            (p.revision, p.locally_rolled_back_revision, p.rolled_back_revision, p.confirm_deadline.is_some())
         };
         if published.as_deref().map(key) == active.as_ref().map(key) {
             return false;

@@ -123,6 +123,8 @@ pub struct EnforcedPolicy {
     pub text_sha256: [u8; 32],
     /// The unconfirmed revision that this node rolled back locally, if any.
     pub locally_rolled_back_revision: Option<u32>,
+    /// The newest revision whose rollback the cluster has committed since the last confirmed one, or 0.
+    pub rolled_back_revision: u32,
     /// The commit-confirm deadline on the [`crate::clock::time_since_system_boot`] clock, or `None` if no confirmation is
     /// pending.
     pub confirm_deadline: Option<Duration>,

@@ -153,6 +153,26 @@ fn reject_reason(decoded: &DecodedBatch) -> Option<RejectReason> {
     reason
 }
 
+/// Fails if release 0.10.0 gets a claim that it does not know.
+#[test]
+fn edge_claim_is_a_policy_denial_before_its_format() {
+    use tidegate_dataplane::session::replica::{DeletionClaim, PolicyVersion};
+    let version = PolicyVersion { revision: 4, lists_raft_index: 9 };
+    let deletion = |claim| DeletionRecord {
+        reason: EndReason::Denied,
+        claim: Some(claim),
+        ..deletion_of(&sample_session(&mut sample_names(), 2))
+    };
+    for (format, expected) in [(12, DeletionClaim::PolicyDenial(version)), (13, DeletionClaim::Edge(version))]
+    {
+        let mut writer = BatchWriter::new(4096);
+        writer.set_format(crate::format::Format(format));
+        writer.add_deletion(&deletion(DeletionClaim::Edge(version)));
+        let decoded = TestReader::new().read(&finish_batch_body(&mut writer)).unwrap();
+        assert_eq!(decoded.items_by_shard[0], [ReceivedBatchItem::Deletion(deletion(expected))]);
+    }
+}
+
 #[test]
 fn items_reach_their_shard_with_local_ids() {
     let mut sender_names = sample_names();

@@ -119,6 +119,8 @@ struct ClusterViewInputs {
     is_local_node_in_sync: bool,
     failure_detection_ms: u32,
     has_unreachable_members: bool,
+    has_quorum: bool,
+    newest_policy_revision: u32,
     restart: RestartProgress,
 }
 
@@ -171,12 +173,10 @@ impl ReplicationCoordinator {
     /// Creates a coordinator that has no peers and is not in sync. The first queued command passes the shards
     /// a cluster view without peers.
     pub fn new(local_incarnation: NodeIncarnation, config: CoordinatorConfig, now: Now) -> Self {
-        let cluster_view = Arc::new(ClusterLivenessView::new(
-            local_incarnation,
-            [],
-            [],
-            config.failure_detector_config.detection_ms(),
-        ));
+        let detection_ms: u32 = config.failure_detector_config.detection_ms();
+        let mut cluster_view = ClusterLivenessView::new(local_incarnation, [], [], detection_ms);
+        cluster_view.has_quorum = false;
+        let cluster_view = Arc::new(cluster_view);
         ReplicationCoordinator {
             local_incarnation,
             shard_count: config.shard_count.max(1),
@@ -509,6 +509,7 @@ impl ReplicationCoordinator {
     /// Rebuilds the view and publishes it if it has changed.
     fn update_cluster_view(&mut self) {
         let has_unreachable_members = self.member_state_by_peer.len() > self.alive_peers.len();
+        let (has_quorum, newest_policy_revision) = (self.reaches_majority(), self.newest_policy_revision());
         let restart = RestartProgress {
             awaits_saved_sessions: self.awaits_saved_sessions,
             owes_restored_sessions: self.member_state_by_peer.iter().any(|(node, member)| {
@@ -521,6 +522,8 @@ impl ReplicationCoordinator {
             is_local_node_in_sync: self.is_in_sync(),
             failure_detection_ms: self.failure_detector.timers().detection_ms,
             has_unreachable_members,
+            has_quorum,
+            newest_policy_revision,
             restart,
         };
         if self.last_cluster_view_inputs.as_ref() == Some(&view_inputs) {
@@ -534,6 +537,7 @@ impl ReplicationCoordinator {
         let mut view =
             ClusterLivenessView::new(self.local_incarnation, alive, in_sync.chain(local), detection_ms);
         (view.has_unreachable_members, view.restart) = (has_unreachable_members, restart);
+        (view.has_quorum, view.newest_policy_revision) = (has_quorum, newest_policy_revision);
         if view.owner_candidates() != self.cluster_view.owner_candidates() {
             self.restart_unfinished_handovers();
         }

@@ -1,4 +1,4 @@
-//! Uses heartbeats to confirm that the active policy is still the cluster's newest after a stall. A stalled
+//! Uses heartbeats to confirm that the active policy is still the cluster's newest. A stalled
 //! node may have missed a policy change, and forwards nothing until its policy is confirmed.
 
 use super::{CoordinatorCommand, ReplicationCoordinator};
@@ -32,6 +32,20 @@ impl ReplicationCoordinator {
         self.policy_freshness_check.committed_revision
     }
 
+    pub(super) fn newest_policy_revision(&self) -> u32 {
+        self.failure_detector.newest_policy_revision().max(self.committed_policy_revision())
+    }
+
+    /// Returns true if this node and the live members are a majority, so that every committed revision reaches one of them.
+    pub(super) fn reaches_majority(&self) -> bool {
+        let members = || self.member_nodes.union(&self.witness_nodes);
+        let is_reached = |node: &&u16| {
+            **node == self.local_incarnation.node
+                || self.alive_peers_and_witnesses.iter().any(|peer| peer.id.node == **node)
+        };
+        2 * members().filter(is_reached).count() > members().count()
+    }
+
     /// Marks the policy as possibly stale after a worker stall. `process_stalled` is true if the entire
     /// process stalled.
     pub(super) fn mark_policy_stale(&mut self, process_stalled: bool, now: Now) {
@@ -50,10 +64,7 @@ impl ReplicationCoordinator {
     pub(super) fn confirm_policy_if_current(&mut self, now: Now) {
         let Some(pending_since) = self.policy_freshness_check.awaiting_policy_freshness_since else { return };
         let detection_ms = u64::from(self.failure_detector.timers().detection_ms);
-        let newest = self
-            .failure_detector
-            .newest_policy_revision()
-            .max(self.policy_freshness_check.committed_revision);
+        let newest: u32 = self.newest_policy_revision();
         let is_confirmed = |stall_ended_at| {
             let heartbeats_are_fresh = now.ms_since(stall_ended_at) > detection_ms + detection_ms / 4;
             heartbeats_are_fresh

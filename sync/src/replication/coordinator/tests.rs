@@ -164,6 +164,22 @@ fn resync_requests_back_off() {
 }
 
 #[test]
+fn view_has_quorum_and_newest_revision_of_reachable_members() {
+    let mut coordinator = synced_coordinator();
+    coordinator.set_witnesses(&[3], Now(1_000));
+    coordinator.set_policy_revisions(7, 7, Now(1_000));
+    let witness = Heartbeat { policy_revision: 8, ..heartbeat(PEER_C, false, &[LOCAL]) };
+    let peer = heartbeat(PEER_B, true, &[LOCAL]);
+    let steps =
+        [(vec![], (false, 7)), (vec![witness], (true, 8)), (vec![], (false, 7)), (vec![peer], (true, 7))];
+    for (second, (heartbeats, expected)) in (1..).zip(steps) {
+        run_with_heartbeats(&mut coordinator, second * 1_000, (second + 1) * 1_000, &heartbeats);
+        let view = coordinator.cluster_view();
+        assert_eq!((view.has_quorum, view.newest_policy_revision), expected, "second {second}");
+    }
+}
+
+#[test]
 fn peer_death_changes_view_but_link_loss_does_not() {
     let mut coordinator = synced_coordinator();
     coordinator.on_link_down(2, 1, Now(1_000));
@@ -174,7 +190,7 @@ fn peer_death_changes_view_but_link_loss_does_not() {
     assert_eq!(drain_commands(&mut coordinator), []);
     run_with_heartbeats(&mut coordinator, 2_090, 2_200, &[]);
     let mut alone = ClusterLivenessView::new(LOCAL, [], [LOCAL], 100);
-    alone.has_unreachable_members = true;
+    (alone.has_unreachable_members, alone.has_quorum) = (true, false);
     let alone = Arc::new(alone);
     let expected = [
         CoordinatorCommand::LogEvent(CoordinatorEvent::PeerDown { incarnation: PEER_B }),

@@ -189,8 +189,7 @@ impl ReplicaApplier<'_> {
     /// Returns true if the policy excludes the session from replication. A record from a newer policy
     /// revision clears the exclusion, because this node will receive that revision too.
     fn recheck_replication_exclusion(&mut self, slot: SlotId, record: &SessionRecord) -> bool {
-        if self.sessions.is_local_only(slot)
-            && record.origin.policy_revision > self.evaluator().policy_revision()
+        if self.sessions.is_local_only(slot) && self.evaluator().lacks_revision(record.origin.policy_revision)
         {
             self.sessions.hot_mut(slot).flags &= !hot_flag::NOT_REPLICATED;
         }

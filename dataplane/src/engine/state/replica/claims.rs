@@ -22,6 +22,10 @@ impl ReplicaApplier<'_> {
         slot: SlotId,
         deletion: &DeletionRecord,
     ) -> Option<ApplyOutcome> {
+        let is_wanted = |it: &Self| {
+            it.evaluator().decision_if_permitted(slot).is_some()
+                || it.evaluator().is_kept_despite_denial(slot)
+        };
         let is_unfounded: bool = match deletion.claim? {
             DeletionClaim::UnconfirmedExpiry => {
                 deletion.idle_ms
@@ -45,10 +49,12 @@ impl ReplicaApplier<'_> {
                             self.clock,
                         ))
             }
-            DeletionClaim::PolicyDenial(version) => {
-                self.evaluator().policy_version() > version
-                    && (self.evaluator().decision_if_permitted(slot).is_some()
-                        || self.evaluator().is_kept_despite_denial(slot))
+            DeletionClaim::PolicyDenial(version) => self.evaluator().supersedes(version) && is_wanted(self),
+            // Both policies may be outdated, so even an older one keeps the session until the newest has judged it.
+            DeletionClaim::Edge(version) => {
+                (version.revision != self.evaluator().policy_revision()
+                    || self.evaluator().supersedes(version))
+                    && is_wanted(self)
             }
         };
         if !is_unfounded {
@@ -72,7 +78,9 @@ impl ReplicaApplier<'_> {
         match deletion.claim {
             Some(DeletionClaim::UplinkLoss) => true,
             // If the newer policy denies the session too, the replica forwards nothing and its owner ends it.
-            Some(DeletionClaim::PolicyDenial(version)) => self.evaluator().policy_version() > version,
+            Some(DeletionClaim::PolicyDenial(version) | DeletionClaim::Edge(version)) => {
+                self.evaluator().supersedes(version)
+            }
             Some(DeletionClaim::Displacement)
                 if received.record.forwarded_packets.iter().any(|it| *it > 1) =>
             {

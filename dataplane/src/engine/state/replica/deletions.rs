@@ -7,6 +7,7 @@ use crate::engine::replication::{
     is_session_replaceable, replicated_directions,
 };
 use crate::engine::state::borrowers::ReplicaApplier;
+use crate::engine::state::edges::EdgeAction;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::DirectionState;
@@ -168,6 +169,11 @@ impl ReplicaApplier<'_> {
     }
 
     fn accept_deletion(&mut self, peer: PeerIndex, slot: SlotId, deletion: &DeletionRecord) -> ApplyOutcome {
+        if matches!(deletion.claim, Some(DeletionClaim::Edge(_))) && !self.repeat_edge_resets(slot) {
+            // The sweep ends the session once its resets can be sent.
+            self.replication.set_claim_refused(slot, true);
+            return ApplyOutcome::Unchanged;
+        }
         // The sender may be unable to reach the hosts. A node that displaces sessions is forwarding, so it can.
         if self.reset_queue.is_node_active
             && matches!(deletion.reason, EndReason::Aged | EndReason::Cleared)
@@ -178,6 +184,22 @@ impl ReplicaApplier<'_> {
         self.replication.add_tombstone(deletion, Some(peer), self.clock);
         self.ending().remove_local(slot);
         ApplyOutcome::Merged
+    }
+
+    /// Queues this node's own resets for a connection that an edge has ended on a peer. That peer may be unable to reach
+    /// a host, or lack the latest sequence numbers. Returns false if the resets must wait.
+    fn repeat_edge_resets(&mut self, slot: SlotId) -> bool {
+        // The edge may reach this node a moment later, so the policy can still permit the session.
+        let is_permitted_by_timed_policy: bool = self.policy.as_ref().is_some_and(|it| it.has_timed_rules())
+            && self.evaluator().decision_if_permitted(slot).is_some();
+        if !is_permitted_by_timed_policy && !self.evaluator().is_denied_by_time(slot) {
+            return true;
+        }
+        match self.ending().edge_action(slot) {
+            EdgeAction::End => self.ending().queue_edge_resets(slot),
+            EdgeAction::Pause => false,
+            EdgeAction::LeaveToPeers => true,
+        }
     }
 }
 

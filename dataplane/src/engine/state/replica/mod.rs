@@ -81,6 +81,13 @@ impl ShardState {
         if self.cluster_view.iter().flat_map(|old| old.alive_nodes()).any(|node| !view.is_alive(*node)) {
             self.replication.peer_lost_at = Some(self.clock);
         }
+        if self
+            .cluster_view
+            .as_ref()
+            .is_none_or(|old| old.newest_policy_revision != view.newest_policy_revision)
+        {
+            self.activation.newest_revision_changed_at = self.clock;
+        }
         self.cluster_view = Some(view);
         self.update_failure_detection_time();
     }

@@ -271,8 +271,16 @@ fn late_record_does_not_revive_expired_session() {
 #[test]
 fn every_pair_of_states_converges() {
     let denial = |revision| DeletionClaim::PolicyDenial(PolicyVersion { revision, lists_raft_index: 0 });
-    let claims =
-        [DeletionClaim::UnconfirmedExpiry, DeletionClaim::UplinkLoss, denial(0), denial(1), denial(2)];
+    let edge = |revision| DeletionClaim::Edge(PolicyVersion { revision, lists_raft_index: 0 });
+    let claims = [
+        DeletionClaim::UnconfirmedExpiry,
+        DeletionClaim::UplinkLoss,
+        denial(0),
+        denial(1),
+        denial(2),
+        edge(0),
+        edge(1),
+    ];
     let tombstones = EndReason::ALL
         .map(|reason| (reason, None))
         .into_iter()
