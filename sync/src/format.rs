@@ -20,7 +20,7 @@
 //! | 10 | `balance` in `[[group]]`. State: temporary lists beyond the total number of prefixes. Heartbeats: the sharing state in group advertisements. |
 //! | 11 | Policy: `virtual_mac` in `[[group]]`; `table` in `[[uplink]]`; `aging.displace_idle`. Replication: the latter's claim, and dormant sessions. Heartbeats: the peers that are owed restored sessions. |
 //! | 12 | Policy: `mss.all_tcp = "mtu"`; `[[schedule]]`; `schedule`, `expires` and `keep_sessions` in `[[rule]]`; `[[nat64]]`; `advertise_dns` in `[[group]]`. Replication: IPv6 sessions with a NAT tuple. Requests: the wall clock. |
-//! | 13 | Policy: a `[[virtual_service]]` whose port a `[[destination_nat]]` with `destination = "any"` covers. |
+//! | 13 | Policy: a `[[virtual_service]]` whose port a `[[destination_nat]]` with `destination = "any"` covers. Requests: the agreed time for a witness; whether a time is verified. |
 //!
 //! To extend the state, append the new field after those of the previous format in
 //! [`ClusterState::to_bytes`]. Declare the format of a new command in [`Command::min_format`], and the format
@@ -81,6 +81,8 @@ impl Format {
     pub const FIRST_WITH_RESTORE_HANDOVER: Format = Format(11);
     /// The first format whose members can be asked why they take no part in Raft.
     pub const FIRST_WITH_RAFT_FAULT_QUERY: Format = Format(12);
+    /// The format from which witnesses keep the agreed time, and members report whether their time is verified.
+    pub const FIRST_WITH_TIME_ON_WITNESSES: Format = Format(13);
 
     /// Prepends the magic and the format number to `body`. Format 0 has no header.
     pub fn prepend_header(self, body: Vec<u8>) -> Vec<u8> {
