@@ -134,8 +134,11 @@ impl AgreedTime {
             return self
                 .adopt(local, KnownTime { unix_ms, is_verified: known.is_verified || has_compared_three });
         }
-        // If one of two clocks is wrong, a third is worth the wait.
-        if let Some(middle) = middle.filter(|it| !(it.conflict() || is_waiting && it.differ())) {
+        if let Some(middle) = middle.filter(|it| !it.conflict()) {
+            // If one of two clocks is wrong, a third is worth the wait.
+            if is_waiting && middle.differ() {
+                return self;
+            }
             let unix_ms = middle.low.midpoint(middle.high);
             return self.adopt(local, KnownTime { unix_ms, is_verified: has_compared_three });
         }
@@ -310,7 +313,9 @@ mod tests {
 
     #[test]
     fn starting_node_awaits_a_third_clock_if_two_differ() {
-        assert_eq!(error_after(AgreedTime::Waiting, 0, &[starting(40_000)], true), None);
+        for other in [starting(40_000), AgreedTime::Alone.report(clocks(40_000))] {
+            assert_eq!(error_after(AgreedTime::Waiting, 0, &[other], true), None);
+        }
         assert_eq!(error_after(AgreedTime::Waiting, 0, &[starting(400)], true), Some(200));
     }
 

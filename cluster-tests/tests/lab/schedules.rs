@@ -174,3 +174,19 @@ fn node_that_reboots_with_a_wrong_clock_follows_its_peer() {
     shift_clock(lab.member(2), minutes(0));
     wait_until("the note ends", || !has_condition(lab.member(1), "clock_wrong"));
 }
+
+/// Both clocks that the node can read are wrong, so only the witness's memory has the right time.
+#[lab_test]
+fn restarted_node_takes_the_time_from_the_witness() {
+    let rules = rule(7000, "permit", &expires_in(60))
+        + &rule(7001, "deny", &expires_in(60))
+        + &rule(7001, "permit", "");
+    let (lab, _) = start_pair("schedwit", true, &rules);
+    restart_site(&lab, minutes(0));
+    shift_clock(lab.member(3), minutes(120));
+    wait_until("status names the clock", || has_condition(lab.member(1), "clock_wrong"));
+    [2, 1].into_iter().for_each(|node| assert_eq!(lab.member(node).terminate().unwrap(), Some(0)));
+    spawn_with_clock(lab.member(1), minutes(180));
+    wait_until("the port opens", || is_open(&lab, 7000));
+    assert!(!is_open(&lab, 7001));
+}

@@ -175,6 +175,7 @@ api_endpoints! {
     OperatorCaller and MemberCaller: Capture JsonBody "/v1/sessions/capture", api::CaptureRequest => JsonLines<api::CaptureLine>;
     MemberCaller: Clock QueryString "/v1/clock", NoParams => i64;
     MemberCaller: WallClock QueryString "/v1/wall-clock", api::WallClockQuery => api::WallClockReport;
+    MemberCaller: SetAgreedTime JsonBody "/v1/agreed-time", api::AgreedTimeRequest => ();
     /// Follows dropped flows (`drops --follow`).
     OperatorCaller and MemberCaller: WatchDrops QueryString "/v1/drops/watch", api::SessionQuery => JsonLines<api::DropLine>;
     /// Ranks hosts or services (`top --by`).

@@ -38,6 +38,7 @@ type BodyResult = Result<Vec<u8>, MemberRequestError>;
 pub(crate) struct RemoteMember {
     pub(crate) id: u16,
     pub(crate) name: String,
+    pub(crate) role: Role,
     is_alive: bool,
 }
 
@@ -240,7 +241,7 @@ fn other_members_by_role(
                     m.role == Role::Node || peers.iter().any(|peer| peer.id == *id && peer.outbound_connected)
                 }
             };
-            Some(RemoteMember { id: number, name: m.name.clone(), is_alive })
+            Some(RemoteMember { id: number, name: m.name.clone(), role: m.role, is_alive })
         })
         .collect()
 }

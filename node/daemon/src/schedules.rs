@@ -1,39 +1,41 @@
-//! Compares the members' clocks, reports what is wrong with them, and records the edges of scheduled rules. None of
-//! this runs while the policy has no such rules.
+//! Compares the members' clocks, hands the time to witnesses, reports what is wrong with the clocks, and records the
+//! edges of scheduled rules. None of this runs while the policy has no such rules.
 
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
 use crate::core::problems::ProblemRegistry;
-use crate::core::schedule_clock::{EDGE_CHECK_INTERVAL, read_local_clocks};
+use crate::core::schedule_clock::{EDGE_CHECK_INTERVAL, since_boot_ms};
 use crate::member_client::{RemoteMember, other_members};
 use crate::policy::ActivePolicy;
 use crate::replication::NodeReplicationState;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_api::{WallClockQuery, WallClockReport, request};
+use tidegate_api::{AgreedTimeRequest, WallClockQuery, WallClockReport, request};
 use tidegate_health::condition::Condition;
 use tidegate_rules::{Policy, PolicyFile};
-use tidegate_sync::agreed_time::{AgreedTime, CLOCK_TOLERANCE_MS, ClockReport, LocalClocks};
-use tidegate_sync_net::clock::time_since_system_boot;
+use tidegate_sync::agreed_time::{
+    AgreedTime, ClockCorrection, ClockReport, LocalClocks, READING_TIMEOUT_MS, WRONG_CLOCK_MS,
+};
+use tidegate_sync::cluster::Role;
+use tidegate_sync::format::Format;
 use tokio::time::{Instant, sleep};
 
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
-/// A reading is wrong by at most half of this.
-const READING_TIMEOUT: Duration = Duration::from_millis(800);
+const READING_TIMEOUT: Duration = Duration::from_millis(READING_TIMEOUT_MS as u64);
 /// Time for which a starting member waits for the others before it trusts its own clock.
 const STARTUP_WAIT_MS: u64 = 10_000;
 const RULES_PER_EVENT_MAX: usize = 10;
 
 /// One member's answer.
 struct Reading {
-    member: String,
+    member: RemoteMember,
     clocks: ClockReport,
     next_edges: Vec<Option<i64>>,
 }
 
 /// The result of one comparison of the clocks.
-pub(crate) struct Round {
+struct Round {
     local: LocalClocks,
     state: AgreedTime,
     readings: Vec<Reading>,
@@ -70,6 +72,7 @@ async fn compare_periodically(
         while let Some(active) = timed_policy(core) {
             let began = Instant::now();
             let round: Round = compare_clocks(core, replication, &active).await;
+            correct_witnesses(core, &round).await;
             problems.replace(Condition::TimeUnknown, describe_unknown_time(&round).as_slice());
             let wrong_clocks: Vec<String> = describe_wrong_clocks(&core.name(), &round);
             let is_disputed = !matches!(round.state, AgreedTime::Agreed { .. });
@@ -94,52 +97,94 @@ async fn compare_periodically(
     }
 }
 
+/// Sets this node's schedule clock for the first policy that has timed rules.
+pub(crate) async fn learn_time(core: &NodeCore, replication: &NodeReplicationState, active: &ActivePolicy) {
+    compare_clocks(core, replication, active).await;
+    core.schedule_clock.with_state(|state, _| *state = state.without_pause());
+}
+
 /// Reads the clocks of the reachable members, and sets this node's schedule clock by them.
-pub(crate) async fn compare_clocks(
-    core: &NodeCore,
-    replication: &NodeReplicationState,
-    active: &ActivePolicy,
-) -> Round {
+async fn compare_clocks(core: &NodeCore, replication: &NodeReplicationState, active: &ActivePolicy) -> Round {
     let members: Vec<RemoteMember> = other_members(core, replication);
     let at_unix_s = core.schedule_clock.now().unwrap_or_default();
     let query = WallClockQuery { revision: active.policy.revision(), at_unix_s };
-    let since_boot_ms = || time_since_system_boot().as_millis() as i64;
     let read = async |member: &RemoteMember| {
         let sent_at = since_boot_ms();
         let report = member.send_request(core, request::WallClock, &query, READING_TIMEOUT).await.ok()?;
-        Some((member.name.clone(), sent_at.midpoint(since_boot_ms()), report))
+        Some((member.clone(), sent_at, since_boot_ms(), report))
     };
-    let answers: Vec<Option<(String, i64, WallClockReport)>> = join_all(members.iter().map(read)).await;
-    let local: LocalClocks = read_local_clocks();
-    let to_reading = |(member, read_at, report): (String, i64, WallClockReport)| {
-        let advance = |unix_ms: u64| (unix_ms as i64).saturating_add(local.since_boot_ms - read_at);
-        let clocks = ClockReport {
-            wall_ms: advance(report.wall_unix_ms),
-            agreed_ms: report.agreed_unix_ms.map(advance),
-            is_trusted_alone: report.is_trusted_alone,
+    let answers: Vec<Option<(RemoteMember, i64, i64, WallClockReport)>> =
+        join_all(members.iter().map(read)).await;
+    let next_edges: Vec<Option<i64>> = next_edges(active, at_unix_s);
+    core.schedule_clock.with_state(|state, local| {
+        let to_reading =
+            |(member, sent_at, received_at, report): (RemoteMember, i64, i64, WallClockReport)| {
+                let clocks = ClockReport {
+                    wall_ms: report.wall_unix_ms as i64,
+                    agreed_ms: report.agreed_unix_ms.map(|it| it as i64),
+                    is_trusted_alone: report.is_trusted_alone,
+                    is_verified: report.is_verified == Some(true),
+                };
+                let clocks: ClockReport = clocks.after_round_trip(sent_at, received_at, local)?;
+                Some(Reading { member, clocks, next_edges: report.next_edges })
+            };
+        let readings: Vec<Reading> = answers.into_iter().flatten().filter_map(to_reading).collect();
+        let others: Vec<ClockReport> = readings.iter().map(|it| it.clocks).collect();
+        let may_wait = others.len() < members.len() && core.clock.now().0 < STARTUP_WAIT_MS;
+        *state = match members.is_empty() {
+            true => AgreedTime::Alone,
+            false => state.after_round(local, &others, may_wait),
         };
-        Reading { member, clocks, next_edges: report.next_edges }
-    };
-    let readings: Vec<Reading> = answers.into_iter().flatten().map(to_reading).collect();
-    let others: Vec<ClockReport> = readings.iter().map(|it| it.clocks).collect();
-    let may_wait = others.len() < members.len() && core.clock.now().0 < STARTUP_WAIT_MS;
-    let state = core.schedule_clock.update(|state| match members.is_empty() {
-        true => AgreedTime::Alone,
-        false => state.after_round(local, &others, may_wait),
-    });
-    Round { local, state, readings, next_edges: next_edges(active, at_unix_s) }
+        Round { local, state: *state, readings, next_edges }
+    })
 }
 
 /// Answers another member's [`compare_clocks`].
 pub(crate) fn report_wall_clock(core: &NodeCore, query: &WallClockQuery) -> WallClockReport {
     let active = core.policy.active_policy().filter(|it| it.policy.revision() == query.revision);
     let next_edges = active.map(|it| next_edges(&it, query.at_unix_s)).unwrap_or_default();
-    let report: ClockReport = core.schedule_clock.state().report(read_local_clocks());
+    let report: ClockReport = core.schedule_clock.with_state(|state, local| state.report(local));
     WallClockReport {
         wall_unix_ms: report.wall_ms as u64,
         agreed_unix_ms: report.agreed_ms.map(|it| it as u64),
         is_trusted_alone: report.is_trusted_alone,
+        is_verified: witnesses_keep_time(core).then_some(report.is_verified),
         next_edges,
+    }
+}
+
+fn witnesses_keep_time(core: &NodeCore) -> bool {
+    let format: Option<Format> = core.membership.cluster().map(|it| it.subscribe_state().borrow().format);
+    format.is_some_and(|it| it >= Format::FIRST_WITH_TIME_ON_WITNESSES)
+}
+
+/// Hands the time to the witnesses that lack it. The next round repeats a request that fails.
+async fn correct_witnesses(core: &NodeCore, round: &Round) {
+    let correct = async |reading: &Reading| {
+        let correction: ClockCorrection = round.state.correction_for(round.local, reading.clocks)?;
+        let time = AgreedTimeRequest {
+            wall_unix_ms: correction.wall_ms as u64,
+            agreed_unix_ms: correction.agreed_ms as u64,
+            is_verified: correction.is_verified,
+        };
+        reading.member.send_request(core, request::SetAgreedTime, &time, READING_TIMEOUT).await.ok()
+    };
+    if witnesses_keep_time(core) {
+        let witnesses: Vec<&Reading> =
+            round.readings.iter().filter(|it| it.member.role == Role::Witness).collect();
+        join_all(witnesses.into_iter().map(correct)).await;
+    }
+}
+
+/// Answers a node's [`correct_witnesses`].
+pub(crate) fn keep_agreed_time(core: &NodeCore, time: &AgreedTimeRequest) {
+    let correction = ClockCorrection {
+        wall_ms: time.wall_unix_ms as i64,
+        agreed_ms: time.agreed_unix_ms as i64,
+        is_verified: time.is_verified,
+    };
+    if core.is_witness() {
+        core.schedule_clock.with_state(|state, local| *state = state.after_correction(local, correction));
     }
 }
 
@@ -158,15 +203,15 @@ fn describe_unknown_time(round: &Round) -> Option<String> {
 
 /// The text has no figure, so that it is logged only once.
 fn describe_wrong_clocks(local_name: &str, round: &Round) -> Vec<String> {
-    let Some(now) = round.state.unix_ms(round.local) else { return Vec::new() };
-    let others = round.readings.iter().map(|it| (it.member.as_str(), it.clocks.wall_ms));
+    let Some(now) = round.state.without_pause().unix_ms(round.local) else { return Vec::new() };
+    let others = round.readings.iter().map(|it| (it.member.name.as_str(), it.clocks.wall_ms));
     let describe = |(member, wall_ms): (&str, i64)| {
         let direction: &str = if wall_ms > now { "ahead of" } else { "behind" };
         format!(
-            "the clock of {member} is at least a minute {direction} the time that schedules use on {local_name}"
+            "the clock of {member} is at least five seconds {direction} the time that schedules use on {local_name}"
         )
     };
-    let is_wrong = |(_, wall_ms): &(&str, i64)| wall_ms.abs_diff(now) >= CLOCK_TOLERANCE_MS as u64;
+    let is_wrong = |(_, wall_ms): &(&str, i64)| wall_ms.abs_diff(now) >= WRONG_CLOCK_MS as u64;
     others.chain([(local_name, round.local.unix_ms)]).filter(is_wrong).map(describe).collect()
 }
 
@@ -174,7 +219,7 @@ fn describe_differing_edges(active: &ActivePolicy, round: &Round) -> Vec<String>
     let describe = |reading: &Reading| {
         let index = round.next_edges.iter().zip(&reading.next_edges).position(|(own, other)| own != other)?;
         let name: &str = &active.policy_file.schedules[index].name;
-        Some(format!("{} has other time zone rules for schedule {name}", reading.member))
+        Some(format!("{} has other time zone rules for schedule {name}", reading.member.name))
     };
     round.readings.iter().filter_map(describe).collect()
 }

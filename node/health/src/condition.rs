@@ -93,7 +93,7 @@ pub enum Condition {
     TimeUnknown(String),
     /// The members' clocks conflict and nothing shows which is right, so schedules may follow the wrong one.
     ClocksConflict(String),
-    /// A member's clock is at least a minute off. Schedules do not follow it.
+    /// A member's clock is at least five seconds away from the time that schedules use.
     ClockWrong(String),
     /// Two releases have different time zone rules for a schedule.
     ScheduleDiffers(String),

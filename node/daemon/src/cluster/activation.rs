@@ -252,7 +252,7 @@ impl<'a> PolicyActivator<'a> {
         self.core.address_lists.reconcile_with_cluster(Some(self.cluster));
         // Without the time, the first scheduled rule would interrupt the connections that it permits.
         if active_policy.policy.has_timed_rules() && !self.has_compared_clocks {
-            crate::schedules::compare_clocks(self.core, self.replication, &active_policy).await;
+            crate::schedules::learn_time(self.core, self.replication, &active_policy).await;
         }
         self.has_compared_clocks = active_policy.policy.has_timed_rules();
         let policy_delivery_serial = match desired.confirm_deadline {

@@ -20,8 +20,8 @@ use axum::extract::Request;
 use axum::http::{Method, header};
 use futures::{FutureExt, StreamExt};
 use std::sync::{Arc, Weak};
-use tidegate_api::WallClockQuery;
 use tidegate_api::request::{self, MemberCaller};
+use tidegate_api::{AgreedTimeRequest, WallClockQuery};
 use tidegate_sync_net::cluster::{NodeRequest, NodeRequestHandler, NodeResponse};
 use tower::util::ServiceExt;
 
@@ -64,6 +64,10 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::Clock, capture::uptime_us_for_member)
         .route_json(request::WallClock, async |node: Arc<Node>, query: WallClockQuery| {
             Ok(schedules::report_wall_clock(&node.core, &query))
+        })
+        .route_json(request::SetAgreedTime, async |node: Arc<Node>, time: AgreedTimeRequest| {
+            schedules::keep_agreed_time(&node.core, &time);
+            Ok(())
         })
         .route_stream(request::LocalTopHosts, hosts::top_talkers_on_member_request)
         .route_json(request::ExplainHostLocally, explain::host::explain_local)

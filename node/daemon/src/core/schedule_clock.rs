@@ -10,28 +10,24 @@ use tidegate_util::{lock, unix_ms};
 /// Interval for checking whether a rule has become active or inactive.
 pub(crate) const EDGE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The system's clocks are read under the lock, so that no update can undercut a time that was already handed out.
 pub(crate) struct ScheduleClock(Mutex<AgreedTime>);
 
 impl ScheduleClock {
-    pub(crate) fn new(is_member: bool) -> ScheduleClock {
-        ScheduleClock(Mutex::new(if is_member { AgreedTime::Waiting } else { AgreedTime::Alone }))
+    pub(crate) fn new(needs_members: bool) -> ScheduleClock {
+        ScheduleClock(Mutex::new(if needs_members { AgreedTime::Waiting } else { AgreedTime::Alone }))
     }
 
     pub(crate) fn now(&self) -> ScheduleTime {
-        self.state().unix_ms(read_local_clocks()).map(|ms| ms.div_euclid(1_000))
+        self.with_state(|state, local| state.unix_ms(local)).map(|ms| ms.div_euclid(1_000))
     }
 
-    pub(crate) fn state(&self) -> AgreedTime {
-        *lock(&self.0)
-    }
-
-    pub(crate) fn update(&self, change: impl FnOnce(AgreedTime) -> AgreedTime) -> AgreedTime {
+    pub(crate) fn with_state<T>(&self, action: impl FnOnce(&mut AgreedTime, LocalClocks) -> T) -> T {
         let mut state = lock(&self.0);
-        *state = change(*state);
-        *state
+        action(&mut state, LocalClocks { unix_ms: unix_ms() as i64, since_boot_ms: since_boot_ms() })
     }
 }
 
-pub(crate) fn read_local_clocks() -> LocalClocks {
-    LocalClocks { unix_ms: unix_ms() as i64, since_boot_ms: time_since_system_boot().as_millis() as i64 }
+pub(crate) fn since_boot_ms() -> i64 {
+    time_since_system_boot().as_millis() as i64
 }

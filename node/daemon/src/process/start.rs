@@ -393,13 +393,15 @@ async fn start_node(
     let incarnation: u32 =
         saved_sessions.as_ref().map_or(incarnation, |it| incarnation.max(it.incarnation.saturating_add(1)));
     let faults = FaultInjector::new(config.allowed_drill_actions.clone(), impairments);
+    // A witness never trusts its own clock, because a restarted node would follow it.
+    let needs_members_for_time: bool = member_cluster.is_some() || config.role == Role::Witness;
     let params: NodeAssemblyInputs = NodeAssemblyInputs {
         config,
         incarnation,
         is_first_start,
         policy_store,
         active_policy,
-        schedule_clock: Arc::new(ScheduleClock::new(member_cluster.is_some())),
+        schedule_clock: Arc::new(ScheduleClock::new(needs_members_for_time)),
         fail_closed_guard_status,
         member_starter: member_starter.with_incarnation(incarnation),
         fault_injector: faults,
