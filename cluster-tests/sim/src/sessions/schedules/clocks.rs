@@ -3,7 +3,7 @@
 use super::run::ScheduleRun;
 use super::timetable::START_UNIX_MS;
 use crate::rng::Rng;
-use tidegate_sync::agreed_time::{AgreedTime, ClockReport, LocalClocks};
+use tidegate_sync::agreed_time::{AgreedTime, ClockReport, LocalClocks, READING_TIMEOUT_MS};
 
 const COMPARISON_INTERVAL_MS: i64 = 2_000;
 const WAITING_INTERVAL_MS: i64 = 250;
@@ -127,33 +127,30 @@ impl ScheduleRun<'_> {
         let others: Vec<usize> = (0..self.site.members).filter(answers).collect();
         let read = |other: &usize| {
             let round_trip_ms: u64 =
-                if rng.chance_per_mille(50) { rng.range(10, 800) } else { rng.range(1, 10) };
+                if rng.chance_per_mille(50) { rng.range(10, READING_TIMEOUT_MS as u64) } else { rng.range(1, 10) };
             let other: &MemberClock = &clocks[*other];
             let report: ClockReport =
                 other.state.report(other.read(now - rng.range(0, round_trip_ms) as i64));
-            let half = round_trip_ms as i64 / 2; // OLD
-            ClockReport {
-                wall_ms: report.wall_ms + half,
-                agreed_ms: report.agreed_ms.map(|it| it + half),
-                ..report
-            }
+            report.after_round_trip(local.since_boot_ms - round_trip_ms as i64, local.since_boot_ms, local)
         };
-        let reports: Vec<ClockReport> = others.iter().map(read).collect();
+        let reports: Vec<ClockReport> = others.iter().filter_map(read).collect();
         let is_informed: bool = others.len() == 2 || others.iter().any(|it| clocks[*it].is_informed);
         let clock: &mut MemberClock = &mut clocks[node];
         let may_wait: bool = others.len() + 1 < self.site.members && now - clock.started_at < STARTUP_WAIT_MS;
         let before: Option<i64> = clock.state.unix_ms(local);
         clock.state = clock.state.after_round(local, &reports, may_wait);
-        clock.has_compared = true;
+        if !std::mem::replace(&mut clock.has_compared, true) {
+ clock.state = clock.state.without_pause();
+}
         clock.is_informed |= is_informed;
         let is_waiting: bool = clock.state == AgreedTime::Waiting;
         clock.next_round_at = now + if is_waiting { WAITING_INTERVAL_MS } else { COMPARISON_INTERVAL_MS };
         let (state, is_informed) = (clock.state, clock.is_informed);
         if let Some(index) = others.iter().position(|it| Some(*it) == self.site.witness()) {
             let witness: &mut MemberClock = &mut clocks[others[index]];
-            if witness.started_at == 0 {
-                witness.state = AgreedTime::Alone;
-            } // OLD
+            if let Some(correction) = state.correction_for(local, reports[index]) {
+                witness.state = witness.state.after_correction(witness.read(now), correction);
+            }
             witness.is_informed |= is_informed;
         }
         if state.unix_ms(local).map(|it| it / 1_000) != before.map(|it| it / 1_000) {

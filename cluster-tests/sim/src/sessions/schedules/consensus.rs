@@ -13,6 +13,8 @@ const QUORUM_DEBOUNCE_MS: i64 = 2_000;
 pub(super) struct LogState {
     pub(super) newest: u32,
     pub(super) confirmed: u32,
+    /// The newest revision that has expired since the confirmed one, or 0.
+    pub(super) rolled_back: u32,
     /// The time at which the newest revision rolls back, while it awaits confirmation.
     pub(super) trial_deadline: Option<i64>,
 }
@@ -60,7 +62,7 @@ pub(super) struct Consensus {
 
 impl Consensus {
     pub(super) fn new(members: usize, first: Timetable) -> Self {
-        let log = LogState { newest: 1, confirmed: 1, trial_deadline: None };
+        let log = LogState { newest: 1, confirmed: 1, rolled_back: 0, trial_deadline: None };
         let member = |_| Member {
             log,
             has_quorum: false,
@@ -102,7 +104,8 @@ impl Consensus {
     }
 
     pub(super) fn confirm(&mut self) {
-        (self.committed.confirmed, self.committed.trial_deadline) = (self.committed.newest, None);
+        let newest: u32 = self.committed.newest;
+self.committed = LogState { newest, confirmed: newest, rolled_back: 0, trial_deadline: None };
     }
 
     /// Elects a leader, which replicates the log. Call this right after a change too. `reaches(a, a)` is true if member `a` runs.
@@ -123,8 +126,8 @@ impl Consensus {
             Some(_) => None,
             None => rng.pick(&(0..count).filter(may_lead).collect::<Vec<usize>>()).copied(),
         };
-        if self.can_commit() {
-            self.committed.trial_deadline.take_if(|deadline| *deadline <= now);
+        if self.can_commit() && self.committed.trial_deadline.take_if(|deadline| *deadline <= now).is_some() {
+            self.committed.rolled_back = self.committed.newest;
         }
         for (index, member) in self.members.iter_mut().enumerate() {
             let is_led: bool = self.leader.is_some_and(|leader| reaches(leader, index));

@@ -134,7 +134,7 @@ impl ScheduleRun<'_> {
         for (worker, queues) in node.workers.iter_mut().zip(&mut node.shard_queues) {
             let engine = &mut worker.engine;
             queues.inbox.push_back(ShardMessage::SetNames(names.clone()));
-            // ROLLBACK
+            engine.shard_state.set_rolled_back_revision(desired.log.rolled_back);
             match desired.is_unconfirmed() {
                 true => engine.set_unconfirmed_policy(policy.clone()),
                 false => engine.set_policy(policy.clone()),

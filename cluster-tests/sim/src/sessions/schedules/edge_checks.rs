@@ -7,9 +7,10 @@ use super::timetable::{PROBE_SERVER, Service, Timetable};
 use crate::sessions::frame::{self, CLIENT_SIDE, FlowTuple, SimSegment, UDP};
 use crate::sessions::oracle::SessionViolation;
 use tidegate_dataplane::engine::FrameBuffer;
-use tidegate_sync::agreed_time::CLOCK_TOLERANCE_MS;
 
 pub(super) const TOLERANCE_MS: i64 = 2_000;
+/// A node that was ahead by less than this waits for the right time. Otherwise it goes back.
+const PAUSE_MAX_MS: i64 = 60_000;
 
 #[derive(Default)]
 struct NodeEdges {
@@ -45,7 +46,7 @@ impl ScheduleRun<'_> {
                 // The workers get the time before the next probes.
                 let time: Option<i64> = self.clocks.time(node, self.now);
                 edges.first_time =
-                    Some(time.filter(|it| *it < self.now + CLOCK_TOLERANCE_MS).unwrap_or(self.now));
+                    Some(time.filter(|it| *it < self.now + PAUSE_MAX_MS).unwrap_or(self.now));
                 continue;
             } else if !self.world.is_ready(node) {
                 continue;
