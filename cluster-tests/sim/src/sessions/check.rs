@@ -3,6 +3,7 @@
 
 use super::flows::FlowKind;
 use super::frame::{SimSegment, flow_tuple};
+use super::numbered_connections::FIRST_CLIENT_PORT;
 use super::oracle::{SessionViolation, TIMING_TOLERANCE_US};
 use super::world::SessionWorld;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +37,9 @@ impl SessionWorld {
         event: &SessionEvent,
     ) -> Result<(), SessionViolation> {
         if self.unchecked_frames.is_some() {
+            if let Some(number) = event.tuple.src_port.checked_sub(FIRST_CLIENT_PORT) {
+                self.log(Some(number.into()), || format!("node {}: {:?}", node_index + 1, event.kind));
+            }
             return Ok(());
         }
         let flow = self.flow_of(&event.tuple);
@@ -242,18 +246,21 @@ impl SessionWorld {
 
     /// Returns the node's sessions, sorted by ID.
     pub(super) fn node_sessions(&self, node_index: usize) -> Vec<SessionSnapshot> {
+        self.matching_sessions(node_index, &SessionFilter::default())
+    }
+
+    pub(super) fn matching_sessions(
+        &self,
+        node_index: usize,
+        filter: &SessionFilter,
+    ) -> Vec<SessionSnapshot> {
         let Some(node) = self.machines[node_index].node.as_ref() else { return Vec::new() };
         let (now, mut out) = (node.clock(self.time.now), Vec::new());
         for worker in &node.workers {
             let mut cursor = Some(0);
             while let Some(at) = cursor {
-                cursor = worker.engine.shard_state.inspector().list_sessions(
-                    at,
-                    4_096,
-                    &SessionFilter::default(),
-                    now,
-                    &mut out,
-                );
+                cursor =
+                    worker.engine.shard_state.inspector().list_sessions(at, 4_096, filter, now, &mut out);
             }
         }
         out.sort_unstable_by_key(|s| s.id);

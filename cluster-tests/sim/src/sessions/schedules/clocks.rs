@@ -126,8 +126,11 @@ impl ScheduleRun<'_> {
         };
         let others: Vec<usize> = (0..self.site.members).filter(answers).collect();
         let read = |other: &usize| {
-            let round_trip_ms: u64 =
-                if rng.chance_per_mille(50) { rng.range(10, READING_TIMEOUT_MS as u64) } else { rng.range(1, 10) };
+            let round_trip_ms: u64 = if rng.chance_per_mille(50) {
+                rng.range(10, READING_TIMEOUT_MS as u64)
+            } else {
+                rng.range(1, 10)
+            };
             let other: &MemberClock = &clocks[*other];
             let report: ClockReport =
                 other.state.report(other.read(now - rng.range(0, round_trip_ms) as i64));
@@ -140,8 +143,8 @@ impl ScheduleRun<'_> {
         let before: Option<i64> = clock.state.unix_ms(local);
         clock.state = clock.state.after_round(local, &reports, may_wait);
         if !std::mem::replace(&mut clock.has_compared, true) {
- clock.state = clock.state.without_pause();
-}
+            clock.state = clock.state.without_pause();
+        }
         clock.is_informed |= is_informed;
         let is_waiting: bool = clock.state == AgreedTime::Waiting;
         clock.next_round_at = now + if is_waiting { WAITING_INTERVAL_MS } else { COMPARISON_INTERVAL_MS };

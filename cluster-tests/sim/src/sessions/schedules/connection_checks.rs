@@ -11,7 +11,10 @@ use super::run::ScheduleRun;
 use super::site::{CLIENT, NODES_MAX};
 use super::timetable::Service;
 use crate::sessions::frame::flow_tuple;
+use crate::sessions::numbered_connections::FIRST_CLIENT_PORT;
 use crate::sessions::oracle::SessionViolation;
+use tidegate_dataplane::engine::{PortFilter, SessionFilter};
+use tidegate_dataplane::session::State;
 
 /// A node acts on a change of its quorum, role or policy within this time.
 const REACTION_MS: i64 = 1_500;
@@ -255,26 +258,33 @@ impl ScheduleRun<'_> {
     }
 
     fn update_connection_histories(&mut self) {
-        let mut has_session: Vec<[bool; NODES_MAX]> = vec![[false; NODES_MAX]; self.connections.len()];
+        let source_port = Some(PortFilter { first_port: FIRST_CLIENT_PORT, last_port: u16::MAX });
+        let filter = SessionFilter { source_port, ..SessionFilter::default() };
+        let mut states: Vec<[Option<State>; NODES_MAX]> = vec![[None; NODES_MAX]; self.connections.len()];
         for node in 0..self.site.nodes {
-            for session in self.world.node_sessions(node) {
+            for session in self.world.matching_sessions(node, &filter) {
                 if let Some(number) = self.connection_to(flow_tuple(&session.directions[0].tuple).server) {
-                    has_session[number][node] = true;
+                    states[number][node] = Some(session.state);
                 }
             }
         }
         let now: i64 = self.now;
         let is_time_wrong: bool = (0..self.site.nodes).any(|it| self.time_error_ms(it) > Some(TOLERANCE_MS));
         let ConnectionChecks { connections, services, .. } = &mut self.connection_checks;
-        for ((history, connection), has_session) in
-            connections.iter_mut().zip(&self.connections).zip(has_session)
-        {
+        for (number, (history, connection)) in connections.iter_mut().zip(&self.connections).enumerate() {
             let is_doubtful: bool = now <= services[connection.service as usize].doubtful_until;
             history.may_have_ended |= is_doubtful && !is_kept(connection);
             history.has_met_wrong_time |= is_time_wrong;
-            for (copy, has_session) in history.copies.iter_mut().zip(has_session) {
-                copy.has_session.update(has_session, now);
-                copy.must_keep |= has_session;
+            for (node, (copy, state)) in history.copies.iter_mut().zip(states[number]).enumerate() {
+                if state.is_some() != copy.has_session.since.is_some() {
+                    self.world.log(Some(number), || format!("node {} has the session: {state:?}", node + 1));
+                }
+                // A session that returns from a peer no longer shows who forwarded it.
+                if state.is_some() && copy.has_session.since.is_none() && copy.has_session.held_at.is_some() {
+                    copy.is_last_forwarder.update(false, now);
+                }
+                copy.has_session.update(state.is_some(), now);
+                copy.must_keep |= matches!(state, Some(State::Established | State::Replied));
             }
         }
     }

@@ -105,7 +105,7 @@ impl Consensus {
 
     pub(super) fn confirm(&mut self) {
         let newest: u32 = self.committed.newest;
-self.committed = LogState { newest, confirmed: newest, rolled_back: 0, trial_deadline: None };
+        self.committed = LogState { newest, confirmed: newest, rolled_back: 0, trial_deadline: None };
     }
 
     /// Elects a leader, which replicates the log. Call this right after a change too. `reaches(a, a)` is true if member `a` runs.

@@ -45,15 +45,14 @@ impl ScheduleRun<'_> {
             } else if edges.first_time.is_none() {
                 // The workers get the time before the next probes.
                 let time: Option<i64> = self.clocks.time(node, self.now);
-                edges.first_time =
-                    Some(time.filter(|it| *it < self.now + PAUSE_MAX_MS).unwrap_or(self.now));
+                edges.first_time = Some(time.filter(|it| *it < self.now + PAUSE_MAX_MS).unwrap_or(self.now));
                 continue;
             } else if !self.world.is_ready(node) {
                 continue;
             }
             edges.probed_revision = self.daemons[node].enforced_revision();
             for service in Service::ALL {
-                let client = ([10, 1, 1, 1 + node as u8], 1_024 + (self.now / 10) as u16);
+                let client = ([10, 1, 1, 1 + node as u8], 1_024 + (self.now / 100) as u16);
                 let tuple = FlowTuple { protocol: UDP, client, server: (PROBE_SERVER, service.port()) };
                 let bytes: Vec<u8> = frame::build(CLIENT_SIDE, 0, &tuple, true, &SimSegment::datagram(1));
                 self.world.deliver_to_node(node, FrameBuffer::new(CLIENT_SIDE, bytes));

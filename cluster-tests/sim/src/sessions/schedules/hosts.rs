@@ -6,6 +6,7 @@ use crate::rng::Rng;
 use crate::sessions::frame::{
     self, ACK, CLIENT_SIDE, FlowTuple, RST, SERVER_SIDE, SYN, SimSegment, TCP, UDP,
 };
+use crate::sessions::numbered_connections::FIRST_CLIENT_PORT;
 use crate::sessions::tcp_endpoint::{EndpointEvent, TcpEndpoint};
 use tidegate_dataplane::engine::FrameBuffer;
 
@@ -54,7 +55,8 @@ impl Connection {
             Kind::FtpData(control) => (TCP, control, DATA_PORT),
         };
         let server = ([10, 2, 1 + (host / 200) as u8, 1 + (host % 200) as u8], port);
-        let tuple = FlowTuple { protocol, client: ([10, 1, 0, 1], 10_000 + number as u16), server };
+        let tuple =
+            FlowTuple { protocol, client: ([10, 1, 0, 1], FIRST_CLIENT_PORT + number as u16), server };
         let is_control: bool = (service, kind) == (Service::Ftp, Kind::Tcp);
         // A datagram from the client would replace a lost session.
         let is_busy =
