@@ -69,7 +69,9 @@ impl Disks {
 
     fn advance_restore(&mut self, world: &mut SessionWorld, index: usize) -> Result<(), String> {
         let (now, disk) = (world.time.now, &mut self.disks[index]);
-        let (Some(node), Some(saved)) = (world.unpaused_node(index), &mut disk.opened) else {
+        let (Some(node), Some(saved)) =
+            (world.unpaused_node(index).filter(|it| it.revision > 0), &mut disk.opened)
+        else {
             return Ok(());
         };
         let (clock, mut restored) = (node.clock(now), 0);

@@ -59,7 +59,7 @@ pub(super) struct SessionSimNode {
     pub(super) shard_queues: Vec<ShardQueues>,
     pub(super) peer_links: PeerLinks,
     pub(super) names: NameRegistry,
-    /// The active policy revision.
+    /// The active policy revision, or 0.
     pub(super) revision: u32,
     /// The simulation time at which the node started. `clock_rate` is its clock rate, in local microseconds per
     /// simulated second.

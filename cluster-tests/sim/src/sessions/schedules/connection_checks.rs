@@ -76,6 +76,7 @@ struct ServiceHistory {
 #[derive(Clone, Copy, Default)]
 struct CopyHistory {
     has_session: Condition,
+    got_session_at: i64,
     /// True from when the node has the session until it stops or its own policy denies the session.
     must_keep: bool,
     /// The times of the first and the last packet that the node has forwarded.
@@ -279,9 +280,10 @@ impl ScheduleRun<'_> {
                 if state.is_some() != copy.has_session.since.is_some() {
                     self.world.log(Some(number), || format!("node {} has the session: {state:?}", node + 1));
                 }
-                // A session that returns from a peer no longer shows who forwarded it.
-                if state.is_some() && copy.has_session.since.is_none() && copy.has_session.held_at.is_some() {
-                    copy.is_last_forwarder.update(false, now);
+                if state.is_some() && copy.has_session.since.is_none() {
+                    copy.got_session_at = now;
+                    // A session that returns from a peer no longer shows who forwarded it.
+                    copy.is_last_forwarder.since.take_if(|_| copy.has_session.held_at.is_some());
                 }
                 copy.has_session.update(state.is_some(), now);
                 copy.must_keep |= matches!(state, Some(State::Established | State::Replied));
@@ -379,8 +381,8 @@ impl ScheduleRun<'_> {
                 if connection.carries_data() { checks.are_routes_sound.start() } else { 0 };
             for end in (0..2).filter(|_| is_owed_resets) {
                 let since: i64 = able_since.max(routed_since).max(state.has_cable[end].start());
-                let had_session: bool =
-                    copy.has_session.held_at >= Some((since + REACTION_MS).max(denied_at - REACTION_MS));
+                let had_session: bool = copy.got_session_at < denied_at
+                    && copy.has_session.held_at >= Some((since + REACTION_MS).max(denied_at - REACTION_MS));
                 if !had_session || now < since + EDGE_DEADLINE_MS {
                     continue;
                 } else if !connection.is_reset[end] {

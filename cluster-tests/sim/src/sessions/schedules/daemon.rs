@@ -60,7 +60,8 @@ impl ScheduleRun<'_> {
         node.peer_links.coordinator.set_witnesses(witness.map(|it| it as u16 + 1).as_slice(), clock);
         let active_groups: &Arc<ActiveGroups> = &self.daemons[member].active_groups;
         active_groups.renew_lease(Now(u64::MAX));
-        for worker in &mut node.workers {
+        for (worker, queues) in node.workers.iter_mut().zip(&mut node.shard_queues) {
+            queues.inbox.push_back(ShardMessage::SetNames(Arc::new(node.names.clone())));
             worker.engine.forwarder.set_shared_active_groups(active_groups.clone());
         }
         Ok(())
@@ -128,6 +129,7 @@ impl ScheduleRun<'_> {
             self.consensus.timetable(revision).policy_toml(self.site.groups, self.site.uses_nat);
         let Some(node) = self.world.unpaused_node(index) else { return Ok(()) };
         let policy: Arc<Policy> = Arc::new(compile_text(&text, revision, &mut node.names)?.at_time(time));
+        node.revision = revision;
         let names = Arc::new(node.names.clone());
         let port_named = |name: &str| Some(if name == "outside" { CLIENT_SIDE } else { SERVER_SIDE });
         let addresses = Arc::new(VirtualAddresses::of_groups(policy.groups(), port_named));
