@@ -177,7 +177,8 @@ impl Node {
             confirm_timeout,
         );
         self.problems.mark_resolved(Condition::PolicyRolledBack);
-        let unresponsive = self.distribute_policy(&active_policy, is_unconfirmed).await;
+        let unresponsive =
+            self.distribute_policy(&active_policy, rollback_target.filter(|_| is_unconfirmed)).await;
         Ok((active_policy, unresponsive))
     }
 
@@ -222,7 +223,7 @@ impl Node {
         }
         match run_blocking(|| self.core.policy.reactivate(&previous)) {
             Ok(active_policy) => {
-                self.distribute_policy(&active_policy, false).await;
+                self.distribute_policy(&active_policy, None).await;
                 let message = format!(
                     "policy revision {revision} was not confirmed in time and was rolled back, but the \
                      policy file was not restored. {UNCONFIRMED_FILE_ADVICE}"
@@ -237,16 +238,22 @@ impl Node {
     }
 
     /// Distributes a policy to the kernel mirror, replication and the workers. Returns the workers that have
-    /// not acknowledged it yet.
-    async fn distribute_policy(&self, active_policy: &Arc<ActivePolicy>, is_unconfirmed: bool) -> Vec<u16> {
+    /// not acknowledged it yet. A policy with a `rollback_target` is awaiting confirmation.
+    async fn distribute_policy(
+        &self,
+        active_policy: &Arc<ActivePolicy>,
+        rollback_target: Option<Arc<ActivePolicy>>,
+    ) -> Vec<u16> {
         self.core
             .kernel_mirror
             .set_bindings(NodeCore::port_bindings(&self.core.config, Some(&active_policy.policy)));
         self.replication.send_name_table_to_shards();
         let policy = active_policy.policy.clone();
-        let serial = match is_unconfirmed {
-            true => self.core.update_delivery.set_unconfirmed_policy(policy),
-            false => self.core.update_delivery.set_policy(Some(policy)),
+        let serial = match rollback_target {
+            Some(target) => {
+                self.core.update_delivery.set_unconfirmed_policy(policy, Some(target.policy.clone()))
+            }
+            None => self.core.update_delivery.set_policy(Some(policy)),
         };
         let unresponsive =
             self.core.update_delivery.unacked_workers_after_timeout(serial, WORKER_CALL_TIMEOUT).await;

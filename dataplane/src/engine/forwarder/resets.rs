@@ -183,7 +183,8 @@ impl Transmitter<'_> {
         Verdict::Drop(DropReason::NatMismatch)
     }
 
-    /// Ends a live session that the policy no longer permits. Does nothing if a peer owns the session.
+    /// Ends a live session that the policy no longer permits. Leaves a peer's session to that peer, unless an
+    /// edge denies it while their link is down.
     ///
     /// Resets both endpoints of a TCP connection if `action` is reject, if an edge denies it, or if it would otherwise
     /// continue in reverse. While the resets must wait, the session forwards nothing.
@@ -194,12 +195,16 @@ impl Transmitter<'_> {
         action: Action,
         trigger: RevocationTrigger,
     ) {
-        // Peers may be at another policy revision, so only the owner ends a session.
-        if !state.ownership().may_revoke(slot) {
+        // Peers may be at another policy revision or a moment behind, so normally only the owner ends a session.
+        let may_revoke: bool = state.ownership().may_revoke(slot);
+        if !may_revoke && !state.ownership().has_unlinked_owner(slot) {
             return;
         }
         let is_denied_by_time: bool = state.evaluator().is_denied_by_time(slot);
         let is_edge: bool = is_denied_by_time && state.evaluator().has_crossed_edge(slot);
+        if !may_revoke && !is_edge {
+            return;
+        }
         let may_end: bool = match is_denied_by_time.then(|| state.ending().edge_action(slot)) {
             Some(EdgeAction::Pause) => false,
             Some(EdgeAction::LeaveToPeers) => true,
@@ -331,10 +336,12 @@ fn was_reset_at_edge(state: &ShardState, ctx: &PacketContext) -> bool {
     }) && is_resettable_segment(ctx)
 }
 
-/// Returns true if an edge is recent, and this node may reset connections that it does not know.
+/// Returns true if an edge is recent, and this node may reset connections that it does not know. An absent peer may
+/// have sessions for them.
 fn may_answer_after_edge(state: &mut ShardState) -> bool {
     state.activation.last_edge.is_some_and(|(at, _)| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
         && state.policy().is_some_and(|policy| !policy.is_time_unknown())
+        && !state.replication.has_absent_peer()
         && state.ending().may_reset_by_time(false)
 }
 
@@ -348,7 +355,7 @@ fn was_ended_by_recent_edge(state: &mut ShardState, ctx: &PacketContext) -> bool
             let flow = Flow::new(*zones, tuple, true);
             let permits =
                 |timed_rules| policy.evaluate_with_timed_rules(flow, timed_rules).action == Action::Permit;
-            permits(TimedRules::MostLenient(None)) && !permits(TimedRules::Active)
+            permits(TimedRules::MostLenient(None)) && !permits(TimedRules::OrKeeping(None))
         },
     )
 }

@@ -4,7 +4,7 @@ use super::collisions::flags_allow_tuple_reuse;
 use super::counters::ReplicationCounters;
 use super::meta::meta_flag;
 use super::tombstones::Tombstone;
-use super::{ApplyOutcome, EnabledReplication, PeerIndex, Replication};
+use super::{ApplyOutcome, EnabledReplication, PEERS_MAX, PeerIndex, Replication};
 use crate::engine::sessions::Sessions;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
@@ -34,6 +34,20 @@ impl Replication {
         if let Some(r) = &mut self.active {
             r.absent_peer_last_linked_at = at;
         }
+    }
+
+    pub(in crate::engine) fn set_linked_nodes(&mut self, nodes: impl Iterator<Item = u16>) {
+        self.linked_nodes = Some(nodes.take(PEERS_MAX).collect());
+    }
+
+    /// Returns true if the deletions of the peer with this node ID can arrive.
+    pub(in crate::engine) fn is_linked_to(&self, node: u16) -> bool {
+        self.linked_nodes.as_ref().is_none_or(|nodes| nodes.contains(&node))
+    }
+
+    /// Returns true if some peer is unreachable or needs a resync, so that the nodes may have different sessions.
+    pub(in crate::engine) fn has_absent_peer(&self) -> bool {
+        self.active.as_ref().is_some_and(|r| r.absent_peer_last_linked_at.is_some())
     }
 
     /// Returns true if a peer that is missing this node's deletions may have the session.

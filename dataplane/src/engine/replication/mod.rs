@@ -224,6 +224,8 @@ pub(in crate::engine) struct Replication {
     pub(in crate::engine) peers_support_restore_handover: bool,
     /// When a peer last dropped out of the view.
     pub(in crate::engine) peer_lost_at: Option<Now>,
+    /// The nodes whose replication link is up. `None` stands for all.
+    linked_nodes: Option<arrayvec::ArrayVec<u16, PEERS_MAX>>,
 }
 
 /// The part of [`Replication`] that exists only while replication is enabled.
@@ -271,6 +273,7 @@ impl Replication {
             peers_support_supplements: false,
             peers_support_restore_handover: false,
             peer_lost_at: None,
+            linked_nodes: None,
         }
     }
 

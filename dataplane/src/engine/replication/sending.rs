@@ -78,6 +78,21 @@ impl Replication {
             || meta.peer_last_seen_ms != sessions.hot(slot).last_seen_ms
     }
 
+    /// Returns true if this run of the node has forwarded a segment, and knows of no later one that a peer forwarded.
+    /// Unlike the last-seen time, this ignores paused segments and the activity of FTP data connections.
+    pub(in crate::engine) fn has_forwarded_last_segment(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        let Some(r) = &self.active else { return true };
+        let meta = r.session_meta.get(slot);
+        // A peer that has forwarded nothing can still echo the last segment, which then looks newer.
+        let is_last = |seen_ms: u32| {
+            self.peer_packets_and_bytes(slot).0 == [0; 2]
+                || !meta.has_flag(meta_flag::PEER_REPORTED_PACKET)
+                || seen_ms.wrapping_sub(meta.peer_last_seen_ms) as i32 > 0
+        };
+        !sessions.is_dormant(slot)
+            && sessions.cold_lines(slot).tcp_last_seen_locally_ms.into_iter().any(|it| it != 0 && is_last(it))
+    }
+
     /// Returns true if the session is too young to be replicated (`min_age_s`).
     pub(in crate::engine) fn is_below_min_age(&self, sessions: &Sessions, slot: SlotId, now: Now) -> bool {
         let min_age_ms = self.active.as_ref().map_or(0, |r| r.min_session_age_ms);

@@ -5,7 +5,7 @@ use crate::time::Now;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
-use tidegate_rules::AddressListSnapshot;
+use tidegate_rules::{AddressListSnapshot, Policy};
 
 /// The number of earlier policies to which a rollback is recognized.
 const REMEMBERED_POLICIES_MAX: usize = 256;
@@ -30,6 +30,8 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) is_unconfirmed: bool,
     /// True if the policy may be stale because the cluster may have committed a newer one.
     pub(in crate::engine) is_stale: bool,
+    /// The last confirmed policy at the current time, while a policy with timed rules is awaiting confirmation.
+    pub(in crate::engine) rollback_target: Option<Arc<Policy>>,
     /// The newest revision that the cluster has rolled back, or 0. The active policy supersedes it and all before it.
     pub(in crate::engine) rolled_back_revision: u32,
     /// Time at which the newest revision in the cluster view last changed.
@@ -55,6 +57,7 @@ impl Activation {
             activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
+            rollback_target: None,
             rolled_back_revision: 0,
             newest_revision_changed_at: Now(0),
             joined_cluster_at: Now(0),

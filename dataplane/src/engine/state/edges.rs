@@ -75,12 +75,7 @@ impl Ending<'_> {
 
     /// Returns true if the policy has no groups, and this node has forwarded the session's last packet.
     fn is_last_router_of(&self, slot: SlotId) -> bool {
-        // A peer that has forwarded nothing can still echo the last packet, which then looks newer.
-        let is_only_router = || {
-            self.replication.has_seen_local_packet(slot)
-                && self.replication.peer_packets_and_bytes(slot).0 == [0; 2]
-        };
         self.policy.as_ref().is_some_and(|policy| policy.groups().is_empty())
-            && (self.replication.was_last_packet_local(self.sessions, slot) || is_only_router())
+            && self.replication.has_forwarded_last_segment(self.sessions, slot)
     }
 }

@@ -188,10 +188,13 @@ impl Evaluator<'_> {
         if policy.is_time_unknown() && self.is_denied_by_time(slot) {
             return true;
         }
-        // An edge ends a session that the unconfirmed policy has permitted before.
-        let is_unconfirmed: bool = self.activation.is_unconfirmed
-            && !(self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
-                && self.is_denied_by_time(slot));
+        // An edge ends a session that the unconfirmed policy has permitted before, or that a rollback would not save.
+        let is_ended_by_edge = || {
+            self.is_denied_by_time(slot)
+                && (self.activation.is_outdated_by_edges(self.sessions.hot(slot).policy_stamp)
+                    || self.is_denied_after_rollback(slot))
+        };
+        let is_unconfirmed: bool = self.activation.is_unconfirmed && !is_ended_by_edge();
         let is_policy_outdated: bool = self.replication.is_enabled()
             && self.lacks_revision(self.sessions.cold_lines(slot).policy_revision)
             && (self.sessions.is_shared_with_peer(slot) || !self.may_have_standalone_policy_revision(slot));
@@ -201,6 +204,13 @@ impl Evaluator<'_> {
         }
         let decision: PolicyDecision = self.policy_input(slot).evaluate(policy);
         !decision.is_address_blocked && (hot.protocol == proto::TCP || decision.action != Action::Permit)
+    }
+
+    fn is_denied_after_rollback(&self, slot: SlotId) -> bool {
+        self.activation.rollback_target.as_ref().filter(|it| !it.is_time_unknown()).is_some_and(|target| {
+            let (zones, nat) = (self.sessions.hot(slot).ingress_zones, target.nat_rules().map(|nat| &**nat));
+            self.policy_input_with_nat(slot, zones, nat).evaluate(target).action != Action::Permit
+        })
     }
 
     /// Returns true if this node created the session before it joined the cluster and is due for

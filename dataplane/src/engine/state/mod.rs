@@ -231,15 +231,22 @@ impl ShardState {
         self.activation.rolled_back_revision = revision;
     }
 
-    /// Replaces the active policy with the same one at another time ([`Policy::at_time`]). This is no activation, so
-    /// an unconfirmed policy stays unconfirmed. Does nothing for another revision, or if the same rules are active.
+    /// Sets the policy to which an unconfirmed one would roll back. Without it, an edge may not end its connections
+    /// before the confirmation. Returns the previous target, so that the caller can free it outside the worker.
+    pub fn set_rollback_target(&mut self, target: Option<&Policy>) -> Option<Arc<Policy>> {
+        let target = target.map(|it| Arc::new(it.with_address_lists(&self.activation.address_lists)));
+        std::mem::replace(&mut self.activation.rollback_target, target)
+    }
+
+    /// Replaces the active policy or its rollback target with the same one at another time ([`Policy::at_time`]). This
+    /// is no activation, so an unconfirmed policy stays unconfirmed. Does nothing for another revision, or if the same
+    /// rules are active.
     pub fn switch_timed_rules(&mut self, policy: &Policy, now: Now) {
-        if self
-            .policy
-            .as_ref()
-            .is_some_and(|it| it.revision() == policy.revision() && !it.has_same_active_rules(policy))
-        {
-            self.policy = Some(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
+        let outdated: Option<&mut Arc<Policy>> = (self.policy.iter_mut())
+            .chain(&mut self.activation.rollback_target)
+            .find(|it| it.revision() == policy.revision() && !it.has_same_active_rules(policy));
+        if let Some(outdated) = outdated {
+            *outdated = Arc::new(policy.with_address_lists(&self.activation.address_lists));
             self.advance_policy_stamp(true);
             self.activation.last_edge = Some((now, self.activation.generation));
         }
@@ -249,7 +256,9 @@ impl ShardState {
     /// [`Forwarder::start_address_list_scan`](crate::engine::Forwarder) has re-evaluated them. Returns the
     /// previous lists, so that the caller can free them outside the worker.
     pub fn set_address_lists(&mut self, address_lists: Arc<AddressListSnapshot>) -> Arc<AddressListSnapshot> {
-        self.policy = self.policy.as_ref().map(|policy| Arc::new(policy.with_address_lists(&address_lists)));
+        for policy in self.policy.iter_mut().chain(&mut self.activation.rollback_target) {
+            *policy = Arc::new(policy.with_address_lists(&address_lists));
+        }
         if address_lists.raft_index != self.activation.address_lists.raft_index {
             self.activation.lists_changed_at = self.clock;
         }

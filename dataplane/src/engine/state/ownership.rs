@@ -52,6 +52,14 @@ impl Ownership<'_> {
             || self.replication.has_refused_claim(slot)
     }
 
+    /// Returns true if a peer owns the session, but its deletion could not arrive. Other members then keep it alive.
+    pub(in crate::engine) fn has_unlinked_owner(&self, slot: SlotId) -> bool {
+        self.cluster_view.as_ref().is_some_and(|view| {
+            let owner: NodeIncarnation = view.owner(self.sessions.cold_lines(slot).id());
+            owner != view.local_node && !self.replication.is_linked_to(owner.node)
+        })
+    }
+
     /// Returns true if this node may end the session or send an idle query as soon as the timeout elapses,
     /// without waiting for the staleness bound. This node must own the session. If the session is shared, no
     /// query may be pending, and every node that may have seen newer packets must be alive.

@@ -14,6 +14,7 @@ use crate::redundancy::RedundancyState;
 use crate::replication::NodeReplicationState;
 use std::sync::Arc;
 use std::time::Duration;
+use tidegate_rules::Policy;
 use tidegate_sync_net::cluster::EnforcedPolicy;
 use tidegate_sync_net::cluster::{LocalClusterMember, MembershipState, NodeRequestHandler};
 use tidegate_workers::WORKER_CALL_TIMEOUT;
@@ -260,7 +261,10 @@ impl<'a> PolicyActivator<'a> {
         }
         self.has_compared_clocks = active_policy.policy.has_timed_rules();
         let policy_delivery_serial = match desired.confirm_deadline {
-            Some(_) => self.core.update_delivery.set_unconfirmed_policy(active_policy.policy.clone()),
+            Some(_) => {
+                let target: Option<Arc<Policy>> = self.compile_rollback_target(&active_policy.policy).await;
+                self.core.update_delivery.set_unconfirmed_policy(active_policy.policy.clone(), target)
+            }
             None => self.core.update_delivery.set_policy(Some(active_policy.policy.clone())),
         };
         // Workers drop packets from the interfaces of a new zone until they have the interface-to-zone
@@ -293,6 +297,22 @@ impl<'a> PolicyActivator<'a> {
             revision_and_hash: Some((desired.revision, desired.text_sha256)),
             journal_event,
         });
+    }
+
+    /// Compiles the last confirmed revision if `unconfirmed` has timed rules. This node may never have enforced it.
+    async fn compile_rollback_target(&self, unconfirmed: &Policy) -> Option<Arc<Policy>> {
+        if !unconfirmed.has_timed_rules() {
+            return None;
+        }
+        let confirmed = self.cluster.subscribe_state().borrow().policy.last_confirmed_revision()?.clone();
+        let (store, cluster) = (self.core.policy.clone(), self.cluster.clone());
+        let compile = move || {
+            store.compile_committed(
+                confirmed.number,
+                &secrets::decrypt_policy_secrets(&cluster, &confirmed.text?),
+            )
+        };
+        tokio::task::spawn_blocking(compile).await.ok()?
     }
 
     /// Reports that a policy which was valid on the submitting node does not compile here. The most likely

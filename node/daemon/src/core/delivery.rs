@@ -35,6 +35,8 @@ pub(crate) struct DesiredPolicy {
     pub(crate) policy: Option<Arc<Policy>>,
     /// The policy is awaiting confirmation and may be rolled back.
     is_unconfirmed: bool,
+    /// The last confirmed policy, if an unconfirmed one has timed rules.
+    rollback_target: Option<Arc<Policy>>,
     /// The newest revision that the cluster has rolled back, or 0.
     rolled_back_revision: u32,
 }
@@ -139,19 +141,26 @@ impl UpdateDelivery {
     /// Sends a confirmed policy to all workers. With `None`, they drop all traffic. Returns a serial number
     /// for [`UpdateDelivery::wait_for_worker_policy_acks`].
     pub(crate) fn set_policy(&self, policy: Option<Arc<Policy>>) -> u64 {
-        self.publish_policy(policy, false)
+        self.publish_policy(policy, false, None)
     }
 
     /// Like `set_policy`, for a policy that is awaiting confirmation. Sessions that it denies are suspended until
-    /// [`UpdateDelivery::confirm_policy`] is called or another policy arrives.
-    pub(crate) fn set_unconfirmed_policy(&self, policy: Arc<Policy>) -> u64 {
-        self.publish_policy(Some(policy), true)
+    /// [`UpdateDelivery::confirm_policy`] is called or another policy arrives. An edge still ends those that
+    /// `rollback_target` denies too.
+    pub(crate) fn set_unconfirmed_policy(
+        &self,
+        policy: Arc<Policy>,
+        rollback_target: Option<Arc<Policy>>,
+    ) -> u64 {
+        let rollback_target: Option<Arc<Policy>> = rollback_target.filter(|_| policy.has_timed_rules());
+        self.publish_policy(Some(policy), true, rollback_target)
     }
 
     /// Confirms the current policy if it is awaiting confirmation, which ends the sessions that it denies.
     pub(crate) fn confirm_policy(&self) {
         self.desired_policy.send_if_modified(|desired| {
             desired.delivery_serial += u64::from(desired.is_unconfirmed);
+            desired.rollback_target = None;
             std::mem::take(&mut desired.is_unconfirmed)
         });
     }
@@ -166,11 +175,16 @@ impl UpdateDelivery {
         });
     }
 
-    fn publish_policy(&self, policy: Option<Arc<Policy>>, is_unconfirmed: bool) -> u64 {
+    fn publish_policy(
+        &self,
+        policy: Option<Arc<Policy>>,
+        is_unconfirmed: bool,
+        rollback_target: Option<Arc<Policy>>,
+    ) -> u64 {
         let mut delivery_serial = 0;
         self.desired_policy.send_modify(|desired| {
             delivery_serial = desired.delivery_serial + 1;
-            *desired = DesiredPolicy { delivery_serial, policy, is_unconfirmed, ..*desired };
+            *desired = DesiredPolicy { delivery_serial, policy, is_unconfirmed, rollback_target, ..*desired };
         });
         delivery_serial
     }
@@ -268,19 +282,26 @@ async fn deliver_policies(
 ) {
     let mut delivered: Option<Arc<Policy>> =
         desired.borrow().policy.clone().filter(|_| !desired.has_changed().unwrap_or(true));
+    let mut delivered_target: Option<Arc<Policy>> = None;
     loop {
         tokio::select! {
             changed = desired.changed() => if changed.is_err() {
                 return;
             },
             () = deliver_edges(&workers, worker, delivered.as_deref(), &clock) => {}
+            () = deliver_edges(&workers, worker, delivered_target.as_deref(), &clock) => {}
         }
         loop {
-            let DesiredPolicy { delivery_serial, policy, is_unconfirmed, rolled_back_revision } =
-                desired.borrow_and_update().clone();
+            let DesiredPolicy {
+                delivery_serial,
+                policy,
+                is_unconfirmed,
+                rollback_target,
+                rolled_back_revision,
+            } = desired.borrow_and_update().clone();
             let time: ScheduleTime = clock.now();
-            let [outgoing, policy] =
-                [&delivered, &policy].map(|it| Some(Arc::new(it.as_ref()?.at_time(time))));
+            let [outgoing, policy, target] =
+                [&delivered, &policy, &rollback_target].map(|it| Some(Arc::new(it.as_ref()?.at_time(time))));
             let incoming: Option<Arc<Policy>> = policy.clone();
             // The worker returns the previous policy, so that the last reference is dropped here and not on
             // the worker.
@@ -290,15 +311,17 @@ async fn deliver_policies(
                 outgoing.iter().for_each(|it| engine.shard_state.switch_timed_rules(it, now));
                 let previous_lists = engine.shard_state.set_address_lists(lists.borrow().clone());
                 engine.shard_state.set_rolled_back_revision(rolled_back_revision);
-                match incoming {
-                    Some(policy) if is_unconfirmed => (previous_lists, engine.set_unconfirmed_policy(policy)),
-                    Some(policy) => (previous_lists, engine.set_policy(policy)),
-                    None => (previous_lists, engine.withdraw_policy()),
-                }
+                let previous_target = engine.shard_state.set_rollback_target(target.as_deref());
+                let previous_policy = match incoming {
+                    Some(policy) if is_unconfirmed => engine.set_unconfirmed_policy(policy),
+                    Some(policy) => engine.set_policy(policy),
+                    None => engine.withdraw_policy(),
+                };
+                (previous_lists, previous_target, previous_policy)
             });
             match set.await {
                 Ok(_before) => {
-                    delivered = policy;
+                    (delivered, delivered_target) = (policy, rollback_target);
                     acked_serial.send_replace(delivery_serial);
                     break;
                 }

@@ -407,6 +407,13 @@ impl PolicyStore {
         self.compile_and_activate(&name, source, text, sha256, resolved, revision)
     }
 
+    /// Compiles a committed revision without activating it. The IDs of its new names exist only in the result.
+    pub(crate) fn compile_committed(&self, revision: u32, text: &str) -> Option<Arc<Policy>> {
+        let (_, file) = check_committed_policy(&format!("revision {revision}"), text);
+        let mut names = NameRegistry::clone(&self.name_registry.load());
+        tidegate_rules::compile(&file?, revision, &mut names).ok().map(Arc::new)
+    }
+
     /// Reactivates an earlier policy with the next revision number.
     pub(crate) fn reactivate(&self, previous: &ActivePolicy) -> Result<Arc<ActivePolicy>, PolicyLoadError> {
         let mut last_revision = lock(&self.last_local_revision_lock);

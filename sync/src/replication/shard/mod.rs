@@ -283,6 +283,8 @@ impl ShardReplicator {
         // A member that has never been linked may have the sessions that are older than this process.
         let latest: Option<Now> = last_linked_at.max().or(view.has_unreachable_members.then_some(Now(0)));
         state.set_absent_peer_last_linked_at(latest);
+        let linked = self.peers.iter().flatten().filter(|peer| peer.link_number.is_some());
+        state.set_linked_nodes(linked.map(|peer| peer.incarnation.node));
     }
 
     fn advance_comparisons(&mut self, state: &ShardState, now: Now) {

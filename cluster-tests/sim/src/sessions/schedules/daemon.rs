@@ -23,6 +23,7 @@ const WITNESS_HEARTBEAT_INTERVAL_MS: i64 = 100;
 pub(super) struct Daemon {
     pub(super) active_groups: Arc<ActiveGroups>,
     delivered: Option<(DesiredPolicy, Arc<Policy>)>,
+    rollback_target: Option<Policy>,
     /// The policy that the daemon is compiling, and the time at which the workers get it.
     compiling: Option<(DesiredPolicy, i64)>,
     /// Each earlier revision, with the time at which another one replaced it.
@@ -127,9 +128,16 @@ impl ScheduleRun<'_> {
         let (revision, time) = (desired.revision(), self.schedule_time(index));
         let text: String =
             self.consensus.timetable(revision).policy_toml(self.site.groups, self.site.uses_nat);
+        let confirmed: u32 = desired.log.confirmed;
+        let confirmed_text: Option<String> = (desired.is_unconfirmed())
+            .then(|| self.consensus.timetable(confirmed).policy_toml(self.site.groups, self.site.uses_nat));
         let Some(node) = self.world.unpaused_node(index) else { return Ok(()) };
         let policy: Arc<Policy> = Arc::new(compile_text(&text, revision, &mut node.names)?.at_time(time));
         node.revision = revision;
+        let target: Option<Policy> = match confirmed_text {
+            Some(text) => Some(compile_text(&text, confirmed, &mut node.names.clone())?.at_time(time)),
+            None => None,
+        };
         let names = Arc::new(node.names.clone());
         let port_named = |name: &str| Some(if name == "outside" { CLIENT_SIDE } else { SERVER_SIDE });
         let addresses = Arc::new(VirtualAddresses::of_groups(policy.groups(), port_named));
@@ -137,6 +145,7 @@ impl ScheduleRun<'_> {
             let engine = &mut worker.engine;
             queues.inbox.push_back(ShardMessage::SetNames(names.clone()));
             engine.shard_state.set_rolled_back_revision(desired.log.rolled_back);
+            engine.shard_state.set_rollback_target(target.as_ref());
             match desired.is_unconfirmed() {
                 true => engine.set_unconfirmed_policy(policy.clone()),
                 false => engine.set_policy(policy.clone()),
@@ -144,6 +153,7 @@ impl ScheduleRun<'_> {
             engine.forwarder.set_virtual_addresses(&mut engine.shard_state, addresses.clone());
         }
         let daemon: &mut Daemon = &mut self.daemons[index];
+        daemon.rollback_target = target;
         daemon
             .replaced
             .extend(daemon.delivered.replace((desired, policy)).map(|(it, _)| (it.revision(), self.now)));
@@ -159,8 +169,10 @@ impl ScheduleRun<'_> {
         let (Some(node), Some((_, policy))) = (self.world.unpaused_node(index), &daemon.delivered) else {
             return;
         };
-        let (clock, current) = (node.clock(now_us), policy.at_time(time));
-        node.workers.iter_mut().for_each(|it| it.engine.shard_state.switch_timed_rules(&current, clock));
+        let clock: Now = node.clock(now_us);
+        for current in daemon.rollback_target.iter().chain([&**policy]).map(|it| it.at_time(time)) {
+            node.workers.iter_mut().for_each(|it| it.engine.shard_state.switch_timed_rules(&current, clock));
+        }
     }
 
     fn deliver_witness_heartbeat(&mut self, index: usize) {

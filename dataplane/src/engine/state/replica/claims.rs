@@ -128,6 +128,11 @@ impl ReplicaApplier<'_> {
 }
 
 impl ShardState {
+    /// Sets the IDs of the nodes whose replication link is up.
+    pub fn set_linked_nodes(&mut self, nodes: impl Iterator<Item = u16>) {
+        self.replication.set_linked_nodes(nodes);
+    }
+
     /// Sets the last time at which a peer that is now missing this node's deletions received sessions, or
     /// `None` if no peer is missing any.
     pub fn set_absent_peer_last_linked_at(&mut self, at: Option<Now>) {

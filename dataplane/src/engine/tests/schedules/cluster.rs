@@ -144,6 +144,56 @@ fn node_that_never_gets_the_newer_policy_lets_its_peer_judge() {
 }
 
 #[test]
+fn peer_ends_what_an_unlinked_owner_cannot_report() {
+    let mut c = pair(&expiring(POLICY, ""));
+    c.node(2).set_time(AFTER);
+    for (linked, is_reset) in [(Some(1), false), (None, true)] {
+        c.node(2).engine.shard_state.set_linked_nodes(linked.into_iter());
+        assert_eq!(c.node(2).collect_resets(), both_ends(is_reset.then_some(4000)));
+    }
+}
+
+#[test]
+fn restored_connection_is_not_reset_without_quorum() {
+    let policy = expiring(POLICY, "");
+    let (mut stopped, mut c) = (pair(&policy), EngineCluster::with_policy(2, &policy));
+    let (records, _) =
+        stopped.nodes.remove(0).engine.shard_state.export_sessions(0, 1_000, |_| true, stopped.node(1).now);
+    cut_off(&mut c, 1);
+    let lab = c.node(1);
+    assert!(lab.engine.shard_state.restore_session(&records[0], lab.now));
+    lab.set_time(AFTER);
+    assert_eq!(lab.collect_resets(), both_ends([]));
+}
+
+#[test]
+fn unknown_connection_gets_no_answer_if_it_may_be_permitted() {
+    for (keys, is_partitioned, is_answered) in
+        [("", false, true), ("", true, false), ("keep_sessions = 'tcp'", false, false)]
+    {
+        let mut c = pair(&expiring(POLICY, keys));
+        if is_partitioned {
+            c.partition();
+        }
+        c.node(1).set_time(AFTER);
+        c.node(1).collect_resets();
+        assert_eq!(c.node(1).answers(4001, 80), is_answered, "{keys} {is_partitioned}");
+    }
+}
+
+#[test]
+fn trial_keeps_only_what_a_rollback_would_save() {
+    let mut lab = lab_before_edge(&expiring(POLICY, ""));
+    lab.connect(4000, 80);
+    let confirmed = lab.engine.shard_state.policy().unwrap().clone();
+    lab.engine.shard_state.set_rollback_target(Some(&confirmed));
+    lab.apply_at(&expiring(POLICY, "").replace("01:40", "01:00"), BEFORE, true);
+    assert_eq!((lab.collect_resets(), lab.sessions().len()), (both_ends([]), 1));
+    lab.engine.shard_state.switch_timed_rules(&confirmed.at_time(AFTER), lab.now);
+    assert_eq!((lab.collect_resets(), lab.sessions().len()), (both_ends([4000]), 0));
+}
+
+#[test]
 fn every_node_repeats_the_resets() {
     for peer_time in [BEFORE, AFTER] {
         let mut c = pair(&expiring(POLICY, ""));
