@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML};
+use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML, WITNESS};
 use tidegate_lab::sys::{StopFlag, find_binary};
 use tidegate_lab::traffic::connect;
 
@@ -183,7 +183,7 @@ fn restarted_node_takes_the_time_from_the_witness() {
         + &rule(7001, "permit", "");
     let (lab, _) = start_pair("schedwit", true, &rules);
     restart_site(&lab, minutes(0));
-    shift_clock(lab.member(3), minutes(120));
+    shift_clock(lab.member(WITNESS), minutes(120));
     wait_until("status names the clock", || has_condition(lab.member(1), "clock_wrong"));
     [2, 1].into_iter().for_each(|node| assert_eq!(lab.member(node).terminate().unwrap(), Some(0)));
     spawn_with_clock(lab.member(1), minutes(180));
