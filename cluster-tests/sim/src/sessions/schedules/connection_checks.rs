@@ -69,6 +69,8 @@ struct ServiceHistory {
     edges: Vec<i64>,
     edges_changed_at: i64,
     is_denied: Condition,
+    /// A trial is running, and the confirmed policy permits the service.
+    may_be_rolled_back: Condition,
     /// Up to this time, a node may rightly deny the service, because clocks and policies differ a little.
     doubtful_until: i64,
 }
@@ -210,8 +212,9 @@ impl ScheduleRun<'_> {
             state.has_quorum.update(has_quorum, now);
             state.is_active.update(is_active, now);
             state.has_quorum_or_is_active.update(has_quorum || is_active, now);
-            let is_current: bool =
-                self.daemons[node].enforced_revision() == Some(self.consensus.committed.active());
+            let is_current: bool = self.daemons[node].enforced_revision()
+                == Some(self.consensus.committed.active())
+                && !self.daemons[node].has_rolled_back_locally();
             state.is_outdated.update(!is_current, now);
             state.reaches_all_nodes.update(nodes.clone().all(|it| site.reaches(node, it)), now);
             (0..2).for_each(|end| state.has_cable[end].update(site.has_cable[node][end], now));
@@ -250,6 +253,8 @@ impl ScheduleRun<'_> {
                 history.is_denied = Condition::default();
             }
             history.is_denied.update(!timetable.permits(service, now), now);
+            let is_saved: bool = self.consensus.timetable(log.confirmed).permits(service, now);
+            history.may_be_rolled_back.update(log.trial_deadline.is_some() && is_saved, now);
             let denies =
                 |it: &u32| self.consensus.timetable(*it).first_time(service, false, now..=now + TOLERANCE_MS);
             if revisions.iter().find_map(denies).is_some() {
@@ -357,10 +362,12 @@ impl ScheduleRun<'_> {
         if now < denied_at + EDGE_DEADLINE_MS || is_kept(connection) {
             return Ok(());
         }
-        // A change of the policy ends connections silently.
+        // A change of the policy ends connections silently, and only pauses them while a rollback would save them.
+        let is_edge: bool = service.edges_changed_at + TOLERANCE_MS <= denied_at;
+        let change_is_final_since: i64 = service.may_be_rolled_back.held_at.unwrap_or(0);
         let is_owed_resets: bool = connection.kind != Kind::Udp
             && !history.has_met_wrong_time
-            && service.edges_changed_at + TOLERANCE_MS <= denied_at
+            && is_edge
             && connection.opened_at.is_some_and(|it| it + REPLICATION_MS + ACCURATE_MS < denied_at);
         for (node, (state, copy)) in checks.nodes.iter().zip(&history.copies).enumerate() {
             let may_reset_since: i64 = match self.site.groups {
@@ -369,7 +376,9 @@ impl ScheduleRun<'_> {
                 _ => state.has_quorum_or_is_active.start(),
             };
             let able_since: i64 = may_reset_since.max(state.is_sound.start());
-            if now >= able_since.max(copy.has_session.start()) + EDGE_DEADLINE_MS {
+            let has_seen_edge: bool = is_edge && copy.got_session_at < denied_at;
+            let due_since: i64 = able_since.max(if has_seen_edge { 0 } else { change_is_final_since });
+            if now >= due_since.max(copy.has_session.start()) + EDGE_DEADLINE_MS {
                 return violation(
                     number,
                     connection,
@@ -381,7 +390,7 @@ impl ScheduleRun<'_> {
                 if connection.carries_data() { checks.are_routes_sound.start() } else { 0 };
             for end in (0..2).filter(|_| is_owed_resets) {
                 let since: i64 = able_since.max(routed_since).max(state.has_cable[end].start());
-                let had_session: bool = copy.got_session_at < denied_at
+                let had_session: bool = has_seen_edge
                     && copy.has_session.held_at >= Some((since + REACTION_MS).max(denied_at - REACTION_MS));
                 if !had_session || now < since + EDGE_DEADLINE_MS {
                     continue;

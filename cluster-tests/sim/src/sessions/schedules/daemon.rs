@@ -37,6 +37,11 @@ impl Daemon {
         self.delivered.as_ref().map(|(desired, _)| desired.revision())
     }
 
+    /// Returns true if the node has rolled a trial back, and does not know whether the cluster has.
+    pub(super) fn has_rolled_back_locally(&self) -> bool {
+        self.delivered.as_ref().is_some_and(|(desired, _)| desired.is_rolled_back_locally)
+    }
+
     /// Returns the revisions that the workers have enforced since `time`.
     pub(super) fn revisions_since(&self, time: i64) -> impl Iterator<Item = u32> {
         let replaced = self.replaced.iter().filter(move |(_, at)| *at >= time);

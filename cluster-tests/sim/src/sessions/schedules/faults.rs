@@ -32,7 +32,7 @@ pub(super) struct Faults {
     kinds: Vec<Fault>,
     next_fault_at: i64,
     next_change_at: i64,
-    confirms_at: Option<i64>,
+    confirms_at: i64,
     repairs: Vec<(i64, Repair)>,
 }
 
@@ -45,7 +45,7 @@ impl Faults {
             kinds,
             next_fault_at: FIRST_FAULT_MS,
             next_change_at: FIRST_FAULT_MS,
-            confirms_at: None,
+            confirms_at: 0,
             repairs: Vec::new(),
         }
     }
@@ -164,7 +164,8 @@ impl ScheduleRun<'_> {
             return;
         }
         let is_trial: bool = self.consensus.committed.trial_deadline.is_some();
-        if is_trial && self.faults.confirms_at.is_some_and(|it| it <= self.now) {
+        let is_in_time: bool = self.consensus.committed.trial_deadline > Some(self.now);
+        if is_in_time && self.faults.confirms_at <= self.now {
             self.consensus.confirm();
             self.world.log(None, || "the operator confirms the trial".to_owned());
         } else if !is_trial && may_apply && self.faults.next_change_at <= self.now {
@@ -185,7 +186,7 @@ impl ScheduleRun<'_> {
         }
         let trial_ms: i64 = self.random_ms(2_000, 8_000);
         let deadline: Option<i64> = self.world.rng.chance_per_mille(350).then_some(self.now + trial_ms);
-        self.faults.confirms_at = Some(self.now + self.random_ms(500, 3 * trial_ms as u64));
+        self.faults.confirms_at = self.now + self.random_ms(500, 3 * trial_ms as u64);
         let revision: u32 = self.consensus.committed.newest + 1;
         self.world.log(None, || format!("revision {revision}, on trial until {deadline:?}: {timetable:?}"));
         self.consensus.apply(timetable, deadline);

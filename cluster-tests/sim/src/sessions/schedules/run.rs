@@ -38,9 +38,9 @@ impl<'a> ScheduleRun<'a> {
         let workers: [u16; 4] = world.plan.workers;
         world.prepare_numbered_connections(1_024);
         let plan = &mut world.plan;
-        (plan.workers, plan.starts_with_policy, plan.idle_poll_interval_us) = (workers, false, 20_000);
+        (plan.workers, plan.starts_with_policy, plan.idle_poll_interval_us) = (workers, false, 50_000);
         (plan.heartbeat_interval_ms, plan.max_missed_heartbeats, plan.comparison_interval_ms) =
-            (100, 4, 2_000);
+            (150, 3, 2_000);
         let rng = &mut world.rng;
         ScheduleRun {
             now: 0,
