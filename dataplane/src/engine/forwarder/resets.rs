@@ -183,8 +183,8 @@ impl Transmitter<'_> {
         Verdict::Drop(DropReason::NatMismatch)
     }
 
-    /// Ends a live session that the policy no longer permits. Leaves a peer's session to that peer, unless an
-    /// edge denies it while their link is down.
+    /// Ends a live session that the policy no longer permits. Leaves a peer's session to that peer, unless only
+    /// the time denies it while their link is down.
     ///
     /// Resets both endpoints of a TCP connection if `action` is reject, if an edge denies it, or if it would otherwise
     /// continue in reverse. While the resets must wait, the session forwards nothing.
@@ -201,10 +201,10 @@ impl Transmitter<'_> {
             return;
         }
         let is_denied_by_time: bool = state.evaluator().is_denied_by_time(slot);
-        let is_edge: bool = is_denied_by_time && state.evaluator().has_crossed_edge(slot);
-        if !may_revoke && !is_edge {
+        if !may_revoke && !is_denied_by_time {
             return;
         }
+        let is_edge: bool = is_denied_by_time && state.evaluator().has_crossed_edge(slot);
         let may_end: bool = match is_denied_by_time.then(|| state.ending().edge_action(slot)) {
             Some(EdgeAction::Pause) => false,
             Some(EdgeAction::LeaveToPeers) => true,
@@ -339,7 +339,7 @@ fn was_reset_at_edge(state: &ShardState, ctx: &PacketContext) -> bool {
 /// Returns true if an edge is recent, and this node may reset connections that it does not know. An absent peer may
 /// have sessions for them.
 fn may_answer_after_edge(state: &mut ShardState) -> bool {
-    state.activation.last_edge.is_some_and(|(at, _)| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
+    state.activation.last_edge_at.is_some_and(|at| state.clock.ms_since(at) < RESETS_AFTER_EDGE_MS)
         && state.policy().is_some_and(|policy| !policy.is_time_unknown())
         && !state.replication.has_absent_peer()
         && state.ending().may_reset_by_time(false)

@@ -140,7 +140,7 @@ impl Replication {
         if !is_peer_reported {
             return idle_ms.saturating_add(IDLE_TIME_TOLERANCE_MS) < reported_idle_ms;
         }
-        sender.is_none_or(|p| p.0 != meta.last_seen_by_peer_index)
+        sender.is_none_or(|p| p.0 != meta.last_seen_by_peer_index())
             && idle_ms.saturating_add(NETWORK_DELAY_MARGIN_MS) < reported_idle_ms
     }
 

@@ -50,8 +50,8 @@ pub(super) struct SessionMeta {
     superseded_id_origin_node: u16,
     /// Bitmask of the peers that have sent this session. Only their `PeerSessionReport` for this slot is valid.
     pub reporting_peers_mask: u16,
-    /// Index of the peer that reported the packet at `peer_last_seen_ms`.
-    pub last_seen_by_peer_index: u8,
+    /// Index of the peer that reported the packet at `peer_last_seen_ms`, and `ECHO_BIT`.
+    last_reporter: u8,
     /// Bits of [`meta_flag`].
     pub flags: u8,
     pub tcp_resume_throttle: TcpResumeThrottle,
@@ -104,6 +104,22 @@ impl TcpResumeThrottle {
 }
 
 impl SessionMeta {
+    const ECHO_BIT: u8 = 1 << 7;
+
+    pub(super) fn last_seen_by_peer_index(&self) -> u8 {
+        self.last_reporter & !Self::ECHO_BIT
+    }
+
+    /// Returns true if the packet at `peer_last_seen_ms` may be this node's own last one, which the network delay has
+    /// made look newer.
+    pub(super) fn may_report_be_echo(&self) -> bool {
+        self.last_reporter & Self::ECHO_BIT != 0
+    }
+
+    pub(super) fn set_last_reporter(&mut self, peer: PeerIndex, may_be_echo: bool) {
+        self.last_reporter = peer.0 | if may_be_echo { Self::ECHO_BIT } else { 0 };
+    }
+
     pub(super) fn has_flag(&self, flag: u8) -> bool {
         self.flags & flag != 0
     }

@@ -160,7 +160,7 @@ impl Replication {
         let meta = r.session_meta.get_mut(slot);
         meta.set_superseded_id(received.record.origin.superseded_session);
         meta.peer_last_seen_ms = last_seen_ms;
-        meta.last_seen_by_peer_index = received.peer.0;
+        meta.set_last_reporter(received.peer, false);
         meta.set_flag(meta_flag::PEER_REPORTED_PACKET, true);
         meta.set_flag(meta_flag::NO_LOCAL_PACKET, true);
     }
@@ -198,11 +198,17 @@ impl Replication {
             r.session_meta.set_synced_last_seen_ms(slot, reported_ms);
         }
         let meta = r.session_meta.get_mut(slot);
+        let was_local: bool = !meta.has_flag(meta_flag::PEER_REPORTED_PACKET)
+            || meta.peer_last_seen_ms != seen_ms
+            || meta.may_report_be_echo();
+        meta.set_last_reporter(
+            peer,
+            was_local && reported_ms.wrapping_sub(seen_ms) <= NETWORK_DELAY_MARGIN_MS,
+        );
         if has_unsent_activity {
             meta.set_flag(meta_flag::HAS_UNSENT_COUNTS, true);
         }
         meta.peer_last_seen_ms = reported_ms;
-        meta.last_seen_by_peer_index = peer.0;
         meta.set_flag(meta_flag::PEER_REPORTED_PACKET, true);
     }
 

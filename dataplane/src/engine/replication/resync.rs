@@ -284,7 +284,7 @@ impl Replication {
             && meta.peer_last_seen_ms == sessions.hot(slot).last_seen_ms;
         if generation.is_some()
             && is_peer_reported
-            && meta.last_seen_by_peer_index == peer.0
+            && meta.last_seen_by_peer_index() == peer.0
             && meta.has_flag(meta_flag::NO_LOCAL_PACKET)
             && !meta.has_flag(meta_flag::CLAIM_REFUSED)
         {

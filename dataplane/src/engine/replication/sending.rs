@@ -78,19 +78,14 @@ impl Replication {
             || meta.peer_last_seen_ms != sessions.hot(slot).last_seen_ms
     }
 
-    /// Returns true if this run of the node has forwarded a segment, and knows of no later one that a peer forwarded.
-    /// Unlike the last-seen time, this ignores paused segments and the activity of FTP data connections.
-    pub(in crate::engine) fn has_forwarded_last_segment(&self, sessions: &Sessions, slot: SlotId) -> bool {
-        let Some(r) = &self.active else { return true };
-        let meta = r.session_meta.get(slot);
-        // A peer that has forwarded nothing can still echo the last segment, which then looks newer.
-        let is_last = |seen_ms: u32| {
-            self.peer_packets_and_bytes(slot).0 == [0; 2]
-                || !meta.has_flag(meta_flag::PEER_REPORTED_PACKET)
-                || seen_ms.wrapping_sub(meta.peer_last_seen_ms) as i32 > 0
-        };
-        !sessions.is_dormant(slot)
-            && sessions.cold_lines(slot).tcp_last_seen_locally_ms.into_iter().any(|it| it != 0 && is_last(it))
+    /// Returns true if this run of the node has forwarded the session's last packet, or one so shortly before it that
+    /// the network delay hides their order.
+    pub(in crate::engine) fn has_forwarded_last_packet(&self, sessions: &Sessions, slot: SlotId) -> bool {
+        self.has_seen_local_packet(slot)
+            && !sessions.is_dormant(slot)
+            && (self.was_last_packet_local(sessions, slot)
+                || self.peer_packets_and_bytes(slot).0 == [0; 2]
+                || self.active.as_ref().is_some_and(|r| r.session_meta.get(slot).may_report_be_echo()))
     }
 
     /// Returns true if the session is too young to be replicated (`min_age_s`).

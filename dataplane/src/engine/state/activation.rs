@@ -22,8 +22,10 @@ pub(in crate::engine) struct Activation {
     pub(in crate::engine) stamp: PolicyActivationStamp,
     /// The number of generations before the current one that belong to the same policy, up to `REMEMBERED_EDGES_MAX`.
     edge_count: u32,
-    /// The time at which timed rules last switched, and the generation that began then.
-    pub(in crate::engine) last_edge: Option<(Now, u32)>,
+    /// The time at which timed rules last switched.
+    pub(in crate::engine) last_edge_at: Option<Now>,
+    /// The generation that began then, or with the first policy: edges may have passed before the start.
+    pub(super) last_edge_generation: Option<u32>,
     pub(in crate::engine) activated_at: Now,
     /// True while the policy is awaiting confirmation. Sessions that it denies are kept in case it is rolled
     /// back.
@@ -53,7 +55,8 @@ impl Activation {
             generation: 0,
             stamp: PolicyActivationStamp::from(0),
             edge_count: 0,
-            last_edge: None,
+            last_edge_at: None,
+            last_edge_generation: None,
             activated_at: Now(0),
             is_unconfirmed: false,
             is_stale: false,
@@ -80,9 +83,10 @@ impl Activation {
 
     /// Returns true if an edge has passed since `stamp` was current, even if the policy has changed too.
     pub(super) fn has_crossed_edge(&self, stamp: PolicyActivationStamp) -> bool {
-        let is_before = |(_, edge): (Now, u32)| (1..=REMEMBERED_EDGES_MAX).contains(&stamp.age(edge));
+        let is_before = |edge: u32| (1..=REMEMBERED_EDGES_MAX).contains(&stamp.age(edge));
         self.is_outdated_by_edges(stamp)
-            || stamp.age(self.generation) <= REMEMBERED_EDGES_MAX && self.last_edge.is_some_and(is_before)
+            || stamp.age(self.generation) <= REMEMBERED_EDGES_MAX
+                && self.last_edge_generation.is_some_and(is_before)
     }
 
     /// Returns a stamp that is outdated, but not because of an edge.

@@ -76,6 +76,6 @@ impl Ending<'_> {
     /// Returns true if the policy has no groups, and this node has forwarded the session's last packet.
     fn is_last_router_of(&self, slot: SlotId) -> bool {
         self.policy.as_ref().is_some_and(|policy| policy.groups().is_empty())
-            && self.replication.has_forwarded_last_segment(self.sessions, slot)
+            && self.replication.has_forwarded_last_packet(self.sessions, slot)
     }
 }

@@ -218,6 +218,9 @@ impl ShardState {
         if policy.has_timed_rules() {
             // Sessions from peers or from a file may have crossed an edge that this shard has not seen.
             self.advance_policy_stamp(true);
+            if self.policy.is_none() {
+                self.activation.last_edge_generation = Some(self.activation.generation);
+            }
         }
         let previous =
             self.policy.replace(Arc::new(policy.with_address_lists(&self.activation.address_lists)));
@@ -248,7 +251,8 @@ impl ShardState {
         if let Some(outdated) = outdated {
             *outdated = Arc::new(policy.with_address_lists(&self.activation.address_lists));
             self.advance_policy_stamp(true);
-            self.activation.last_edge = Some((now, self.activation.generation));
+            self.activation.last_edge_at = Some(now);
+            self.activation.last_edge_generation = Some(self.activation.generation);
         }
     }
 

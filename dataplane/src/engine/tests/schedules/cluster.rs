@@ -154,6 +154,25 @@ fn peer_ends_what_an_unlinked_owner_cannot_report() {
 }
 
 #[test]
+fn last_router_is_not_misled_by_an_echo() {
+    let mut c = pair(&expiring(POLICY, ""));
+    for node in [2, 1] {
+        assert!(c.node(node).forwards_data(4000, 80));
+        c.wait_ms(6_000);
+    }
+    // Node 2 repeats the time of node 1's packet, and its record is 20 ms late.
+    let peer = c.node(2);
+    let (records, _) = peer.engine.shard_state.export_sessions(0, 1_000, |_| true, peer.now);
+    c.node(1).wait_ms(20);
+    c.apply(2, 1, &super::super::replica::ReplicationRecord::Session(records[0]));
+    for node in [1, 2] {
+        cut_off(&mut c, node);
+        c.node(node).set_time(AFTER);
+        assert_eq!(c.node(node).collect_resets(), both_ends((node == 1).then_some(4000)));
+    }
+}
+
+#[test]
 fn restored_connection_is_not_reset_without_quorum() {
     let policy = expiring(POLICY, "");
     let (mut stopped, mut c) = (pair(&policy), EngineCluster::with_policy(2, &policy));
