@@ -58,6 +58,16 @@ injected_bugs! {
     PortsAllocatedBeforeSync = "ports-drawn-unsynced",
     /// NAT: a port is reused without quarantine, although another node may still be using its session.
     PortQuarantineSkipped = "ports-never-rest",
+    /// Schedules: a node that is cut off resets connections as if it had a quorum.
+    QuorumAssumed = "quorum-assumed",
+    /// Schedules: a node that accepts the deletion of an edge sends no resets of its own.
+    EdgeResetsNotRepeated = "edge-resets-not-repeated",
+    /// Schedules: a revision that the cluster has rolled back still counts as newer.
+    RollbackForgotten = "rollback-forgotten",
+    /// Schedules: the witness does not keep the agreed time.
+    WitnessForgetsTime = "witness-forgets-time",
+    /// Schedules: the mean of two clocks replaces the agreed time.
+    TwoClocksAveraged = "two-clocks-averaged",
     /// Redundancy groups: a node that should first probe for another active node takes over the virtual
     /// addresses without probing.
     TakeoverWithoutProbe = "taken-unasked",

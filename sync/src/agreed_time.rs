@@ -5,6 +5,8 @@
 //! that time votes in its place. A witness may send no requests, so the nodes hand it their time, and it keeps the time
 //! for a node that restarts.
 
+use tidegate_dataplane::injected_bug::{InjectedBug, is_injected};
+
 /// Clocks that differ by this much conflict.
 const CLOCK_TOLERANCE_MS: i64 = 60_000;
 /// A clock that is off by this much is wrong. No time is near to two clocks that differ by this much.
@@ -129,7 +131,9 @@ impl AgreedTime {
         clocks.sort_unstable();
         let middle: Option<MiddleClocks> = MiddleClocks::of(&clocks).filter(|_| !others.is_empty());
         let has_compared_three = others.len() >= 2 && middle.is_some_and(|it| !it.conflict());
-        if let Some(known) = self.best_known_time(local, others) {
+        let is_averaged =
+            is_injected(InjectedBug::TwoClocksAveraged) && middle.is_some_and(|it| !it.conflict());
+        if let Some(known) = self.best_known_time(local, others).filter(|_| !is_averaged) {
             let unix_ms = middle.map_or(known.unix_ms, |it| it.adjust(known.unix_ms));
             return self
                 .adopt(local, KnownTime { unix_ms, is_verified: known.is_verified || has_compared_three });
@@ -183,7 +187,7 @@ impl AgreedTime {
         let knows_better = self.known_time(local).is_some_and(|own| {
             own.is_verified && !correction.is_verified && is_within(own.unix_ms, unix_ms, CLOCK_TOLERANCE_MS)
         });
-        match knows_better {
+        match knows_better || is_injected(InjectedBug::WitnessForgetsTime) {
             true => self,
             false => self.adopt(local, KnownTime { unix_ms, is_verified: correction.is_verified }),
         }

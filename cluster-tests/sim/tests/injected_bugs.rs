@@ -19,7 +19,7 @@ use tidegate_sim::{CoverageCounters, FailedSeed, SeedRun, groups, run, run_seed_
 const SEED_COUNT: &str = "200";
 /// Each injected bug, with the simulation that must detect it, a part of the violation that it must report, and
 /// the seed to try first. An outdated seed only makes the test slower.
-const INJECTED_BUGS: [(&str, InjectedBug, &str, u64); 15] = [
+const INJECTED_BUGS: [(&str, InjectedBug, &str, u64); 20] = [
     ("members", InjectedBug::AckBeforeFsync, "has lost committed Raft log entries", 1),
     ("members", InjectedBug::VoteForgotten, "both lead in term", 16),
     ("members", InjectedBug::MembershipAtAppend, "but Raft's are", 1),
@@ -34,6 +34,11 @@ const INJECTED_BUGS: [(&str, InjectedBug, &str, u64); 15] = [
     ("sessions", InjectedBug::PortQuarantineSkipped, "a later session leaves with the same ends", 120),
     ("sessions", InjectedBug::UplinkNotReplicated, "nodes disagree on the uplink", 21),
     ("sessions", InjectedBug::RepairSkipped, "nodes disagree on the existence", 2),
+    ("schedules", InjectedBug::QuorumAssumed, "sends a reset without a quorum", 1),
+    ("schedules", InjectedBug::EdgeResetsNotRepeated, "gets no reset", 1),
+    ("schedules", InjectedBug::RollbackForgotten, "keeps a session that the time denies", 1),
+    ("schedules", InjectedBug::WitnessForgetsTime, "moves an edge", 1),
+    ("schedules", InjectedBug::TwoClocksAveraged, "moves an edge", 1),
     ("groups", InjectedBug::TakeoverWithoutProbe, "nobody hears anybody", 1),
 ];
 

@@ -106,7 +106,7 @@ counts! {
     restarts_with_schedules: 0,
     cables_lost: 0,
     clock_errors: 0,
-    /// Permitted connections that an outdated node has dropped, and that worked in the end.
+    /// Permitted connections that an outdated node has denied, and that worked in the end.
     connections_outlasting_old_policy: 0,
     /// Ends of connections that had to get a reset after an edge.
     edge_resets_checked: 0,

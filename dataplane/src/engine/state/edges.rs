@@ -4,6 +4,7 @@
 
 use crate::addr::proto;
 use crate::engine::state::borrowers::Ending;
+use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::{EndReason, State};
 use crate::table::SlotId;
 
@@ -40,7 +41,8 @@ impl Ending<'_> {
     /// Returns true if this node may reset a connection because of the time. Without a quorum it cannot know that its
     /// policy is current, so it resets only what depends on it anyway.
     pub(in crate::engine) fn may_reset_by_time(&self, is_last_router: bool) -> bool {
-        let has_quorum: bool = self.cluster_view.as_ref().is_none_or(|view| view.has_quorum);
+        let has_quorum: bool = self.cluster_view.as_ref().is_none_or(|view| view.has_quorum)
+            || is_injected(InjectedBug::QuorumAssumed);
         !self.activation.is_stale
             && !self.lacks_newest_policy()
             && (has_quorum || self.reset_queue.is_active_for_any_group || is_last_router)

@@ -64,6 +64,7 @@ use crate::engine::sessions::{Sessions, TablePressure};
 use crate::engine::state::activation::Activation;
 use crate::engine::state::counters::EngineCounters;
 use crate::engine::state::events::EventQueue;
+use crate::injected_bug::{InjectedBug, is_injected};
 use crate::route::{RouteSnapshot, SnapshotChanges};
 use crate::session::owner::ClusterLivenessView;
 use crate::table::{SessionTable, SlotId, TableError};
@@ -231,7 +232,8 @@ impl ShardState {
     /// Sets the newest revision that the cluster has rolled back, or 0. A rollback that this node made on its own does
     /// not count. Call this before activating a policy, and activate the same policy again if only this has changed.
     pub fn set_rolled_back_revision(&mut self, revision: u32) {
-        self.activation.rolled_back_revision = revision;
+        self.activation.rolled_back_revision =
+            if is_injected(InjectedBug::RollbackForgotten) { 0 } else { revision };
     }
 
     /// Sets the policy to which an unconfirmed one would roll back. Without it, an edge may not end its connections

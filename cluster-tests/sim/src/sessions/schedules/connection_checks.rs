@@ -96,7 +96,7 @@ struct ConnectionHistory {
     may_have_ended: bool,
     /// True if a node had a wrong time before it could know better.
     has_met_wrong_time: bool,
-    was_dropped_by_outdated_node: bool,
+    was_denied_by_outdated_node: bool,
     is_reset_counted: [bool; 2],
 }
 
@@ -290,6 +290,10 @@ impl ScheduleRun<'_> {
                     // A session that returns from a peer no longer shows who forwarded it.
                     copy.is_last_forwarder.since.take_if(|_| copy.has_session.held_at.is_some());
                 }
+                let denies = |it: u32| !self.consensus.timetable(it).permits(connection.service, now);
+                history.was_denied_by_outdated_node |= state.is_some()
+                    && !is_kept(connection)
+                    && self.daemons[node].enforced_revision().is_some_and(denies);
                 copy.has_session.update(state.is_some(), now);
                 copy.must_keep |= matches!(state, Some(State::Established | State::Replied));
             }
@@ -320,7 +324,7 @@ impl ScheduleRun<'_> {
                     format!("node {} loses a session that it permits", node + 1),
                 );
             }
-            (history.copies[node].must_keep, history.was_dropped_by_outdated_node) = (false, true);
+            history.copies[node].must_keep = false;
         }
         Ok(())
     }
@@ -339,7 +343,7 @@ impl ScheduleRun<'_> {
         let Some(node) = (0..self.site.nodes).find(|it| history.copies[*it].reached_client_at < repaired_at)
         else {
             self.counts.connections_outlasting_old_policy +=
-                u64::from(std::mem::take(&mut history.was_dropped_by_outdated_node));
+                u64::from(std::mem::take(&mut history.was_denied_by_outdated_node));
             return Ok(());
         };
         if self.now > repaired_at + RETURN_DEADLINE_MS {

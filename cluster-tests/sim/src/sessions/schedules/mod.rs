@@ -24,7 +24,6 @@ use run::ScheduleRun;
 use timetable::LAST_EDGE_S;
 
 const STEP_MS: i64 = 25;
-/// The interval of the checks, and of the probes that find a node's edges.
 const CHECK_INTERVAL_MS: i64 = 250;
 const FAULTS_END_MS: i64 = LAST_EDGE_S * 1_000 - 5_000;
 /// By this time, the repaired cluster must have passed all checks.
@@ -64,6 +63,9 @@ impl ScheduleRun<'_> {
         self.send_traffic(self.now < FAULTS_END_MS);
         if self.now % CHECK_INTERVAL_MS == 0 {
             self.check_connections()?;
+        }
+        let checks_per_probe: i64 = if self.clocks.has_faulty_member() { 1 } else { 4 };
+        if self.now % (checks_per_probe * CHECK_INTERVAL_MS) == 0 {
             self.send_probes();
         }
         Ok(())

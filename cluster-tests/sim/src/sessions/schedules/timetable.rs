@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 /// The start of the run: noon UTC on 1 March 2027.
 pub(super) const START_UNIX_MS: i64 = 1_803_902_400_000;
 /// No edge comes later than this, in seconds.
-pub(super) const LAST_EDGE_S: i64 = 55;
+pub(super) const LAST_EDGE_S: i64 = 45;
 /// The windows begin and end this far from the run, so that a clock that is hours off closes them.
 const OUTER_EDGE_S: i64 = 3_600;
 /// The server that the policy exempts from source NAT.

@@ -169,7 +169,10 @@ impl ReplicaApplier<'_> {
     }
 
     fn accept_deletion(&mut self, peer: PeerIndex, slot: SlotId, deletion: &DeletionRecord) -> ApplyOutcome {
-        if matches!(deletion.claim, Some(DeletionClaim::Edge(_))) && !self.repeat_edge_resets(slot) {
+        if matches!(deletion.claim, Some(DeletionClaim::Edge(_)))
+            && !is_injected(InjectedBug::EdgeResetsNotRepeated)
+            && !self.repeat_edge_resets(slot)
+        {
             // The sweep ends the session once its resets can be sent.
             self.replication.set_claim_refused(slot, true);
             return ApplyOutcome::Unchanged;
