@@ -13,6 +13,7 @@
 //! | [`keys`] | Types, defaults and descriptions of keys, and JSON Schemas |
 //! | [`reader`], `fields`, [`units`], [`times`] | Tables and keys; protocols, ports and prefixes; values with units; days and times |
 //! | [`diagnostic`], [`report`], [`suggest`] | Diagnostic format, diagnostic collection, spelling suggestions |
+//! | `time_zones` | Advice on the names of time zones |
 //! | `credentials`, `revocation` | Certificates and password hashes, certificate revocation lists |
 //! | `prefix_index` | Overlap and containment queries on IPv4 prefixes |
 //! | `parse` | One module for each policy table |
@@ -53,6 +54,7 @@ pub mod suggest;
 #[cfg(test)]
 mod tests;
 pub mod text;
+mod time_zones;
 pub mod times;
 pub mod toml_repair;
 pub mod units;

@@ -11,6 +11,7 @@ const DAY_NAMES: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "fri
 
 /// Parses an entry such as `mon-fri 08:00-18:00` into one window for each day, in seconds from the start of Monday.
 pub(crate) fn parse_weekly_entry(text: &str) -> Result<Vec<Range<u32>>, String> {
+    reject_typographic_dash(text)?;
     let (days, times) = text.split_at(text.find(|it: char| it.is_ascii_digit()).unwrap_or(text.len()));
     let Some((start, end)) = times.split_once('-').filter(|_| !days.trim().is_empty()) else {
         return Err(
@@ -37,6 +38,24 @@ pub(crate) fn parse_weekly_entry(text: &str) -> Result<Vec<Range<u32>>, String> 
     }
     let midnights = (0..).zip(is_selected).filter(|(_, it)| *it).map(|(day, _)| day * SECONDS_PER_DAY);
     Ok(midnights.map(|midnight| midnight + start..midnight + end).collect())
+}
+
+/// Returns the length of the gap if the time of day in `seconds` is 23:59 or 23:59:59. Products without 24:00 have only
+/// these times for the end of a day.
+pub fn gap_before_midnight(seconds: u32) -> Option<&'static str> {
+    match SECONDS_PER_DAY - seconds % SECONDS_PER_DAY {
+        60 => Some("minute"),
+        1 => Some("second"),
+        _ => None,
+    }
+}
+
+/// Word processors turn a hyphen into a dash that looks almost the same.
+fn reject_typographic_dash(text: &str) -> Result<(), String> {
+    let is_dash = |it: &char| matches!(it, '\u{2010}'..='\u{2015}' | '\u{2212}' | '\u{fe63}' | '\u{ff0d}');
+    text.chars().find(is_dash).map_or(Ok(()), |dash| {
+        Err(format!("replace the typographic dash \"{dash}\" (U+{:04X}) with a plain \"-\"", u32::from(dash)))
+    })
 }
 
 fn parse_day(text: &str) -> Result<usize, String> {
@@ -67,6 +86,7 @@ fn parse_time_of_day(text: &str) -> Result<u32, String> {
 /// Parses a local time such as `2027-03-01 00:00` into a Unix time. A repeated time means its first occurrence, and a
 /// skipped one means the moment at which the clocks go forward.
 pub(crate) fn parse_local_time(text: &str, zone: &TimeZone) -> Result<i64, String> {
+    reject_typographic_dash(text)?;
     let help =
         || "write a date and a time in the schedule's `time_zone`, as in \"2027-03-01 00:00\"".to_owned();
     let (date, time) = text.trim().split_once([' ', 'T']).ok_or_else(help)?;
@@ -81,6 +101,7 @@ pub(crate) fn parse_local_time(text: &str, zone: &TimeZone) -> Result<i64, Strin
 
 /// Parses a time such as `2027-03-15T18:00:00+01:00` into a Unix time.
 pub fn parse_time_with_offset(text: &str) -> Result<i64, String> {
+    reject_typographic_dash(text)?;
     text.trim().parse().map(Timestamp::as_second).map_err(|_| {
         "write a date, a time and the offset from UTC, as in \"2027-03-15T18:00:00+01:00\"".to_owned()
     })

@@ -14,7 +14,7 @@ fn import(files: &[(&str, &str)]) -> (Option<i32>, String, String) {
         nft add table inet sentinel || exit 99
         show() { nft list ruleset; ip -brief link; }
         show > before
-        PATH=$PWD/bin:$PATH "$0" policy import --from nftables etc/nftables.conf
+        PATH=$PWD/bin:$PATH "$0" policy import --from nftables --time-zone Asia/Tokyo etc/nftables.conf
         code=$?
         show > after
         exit $code"#;
@@ -77,4 +77,13 @@ fn script_is_never_loaded_on_the_host() {
     let (code, _, stderr) =
         import(&[("etc/nftables.conf", "flush ruleset\n"), ("bin/unshare", ineffective_unshare)]);
     assert!(code == Some(2) && stderr.contains("did not leave the current network namespace"), "{stderr}");
+}
+
+/// Fails if the file is refused because a range in a set contains midnight UTC, which is 09:00 in Tokyo.
+#[lab_test]
+fn set_of_hours_is_loaded_in_any_zone() {
+    let rules: &str = "table inet filter {\n chain forward {\n type filter hook forward priority 0; policy accept\n\
+        ip saddr 10.1.0.50 meta hour { \"08:00\"-\"12:00\", \"13:00\"-\"18:00\" } drop\n }\n}\n";
+    let (_, policy, summary) = import(&[("etc/nftables.conf", rules)]);
+    assert!(policy.contains("mon-sun 08:00-12:00:01") && policy.contains("Asia/Tokyo"), "{policy}{summary}");
 }

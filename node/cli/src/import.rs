@@ -36,9 +36,16 @@ pub(super) fn run(
         _ => files.iter().map(|file| read_source_file(file)).collect::<Result<_, _>>()?,
     };
     let texts: Vec<&str> = sources.iter().map(|source| source.text.as_str()).collect();
+    let mut script_remarks: Vec<String> = Vec::new();
     let script_json: Option<String> = match files.first() {
         Some(file) if vendor == Vendor::Nftables && nft_script::is_script(texts[0]) => {
-            Some(nft_script::convert_to_json(file, texts[0], options.interfaces_by_zone, options.time_zone)?)
+            Some(nft_script::convert_to_json(
+                file,
+                texts[0],
+                options.interfaces_by_zone,
+                options.time_zone,
+                &mut script_remarks,
+            )?)
         }
         _ => None,
     };
@@ -50,9 +57,7 @@ pub(super) fn run(
         let line: u32 = if file_index == 0 && script_json.is_some() { 0 } else { line };
         import_failure(&sources[file_index].name, line, &message, help.as_deref())
     })?;
-    if script_json.is_some() {
-        imported.general_remarks.extend(nft_script::remark_on_includes(texts[0]));
-    }
+    imported.general_remarks.extend(script_remarks);
     imported.general_remarks.extend(sources.into_iter().filter_map(|source| source.encoding_note));
     if output == OutputFormat::Json {
         print_json(&imported)?;

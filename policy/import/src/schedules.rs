@@ -6,6 +6,7 @@ use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use tidegate_policy::times::gap_before_midnight;
 use tidegate_rules::{SCHEDULES_MAX, SECONDS_PER_DAY};
 
 pub(crate) const UNKNOWN_TIME_ZONE_REASON: &str =
@@ -76,6 +77,18 @@ impl ScheduleWriter {
 pub(crate) fn window_on(day: usize, start_s: u32, end_s: u32) -> Range<u32> {
     let midnight_s: u32 = day as u32 * SECONDS_PER_DAY;
     midnight_s + start_s..midnight_s + end_s + if end_s > start_s { 0 } else { SECONDS_PER_DAY }
+}
+
+/// Returns 24:00 for a window that stops at 23:59, 23:59:59 or 00:00, because no source format has 24:00.
+pub(crate) fn stop_at_end_of_day(start_s: u32, stop_s: u32) -> Option<u32> {
+    let is_before_midnight: bool = start_s < stop_s && gap_before_midnight(stop_s).is_some();
+    (is_before_midnight || start_s > 0 && stop_s == 0).then_some(SECONDS_PER_DAY)
+}
+
+/// Returns the following midnight for a date with the time 23:59 or 23:59:59.
+pub(crate) fn date_at_end_of_day(date: DateTime) -> Option<DateTime> {
+    gap_before_midnight(date.time().duration_since(Time::midnight()).as_secs() as u32)?;
+    date.tomorrow().ok().map(|it| it.start_of_day())
 }
 
 /// Parses `HH:MM` or `HH:MM:SS` into seconds.

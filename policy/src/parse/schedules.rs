@@ -7,8 +7,9 @@ use crate::parse::uplinks::KEEP_SESSIONS;
 use crate::reader::{TomlSection, start_offset};
 use crate::report::DiagnosticCollector;
 use crate::suggest::closest_name_with_budget;
-use crate::times::{parse_local_time, parse_time_with_offset, parse_weekly_entry};
-use jiff::tz::{TimeZone, TimeZoneDatabase};
+use crate::time_zones::{advice_for_unknown_zone, describe_misleading_zone};
+use crate::times::{gap_before_midnight, parse_local_time, parse_time_with_offset, parse_weekly_entry};
+use jiff::tz::TimeZone;
 use std::ops::Range;
 use tidegate_rules::{
     Action, KeepSessions, RuleTiming, SCHEDULES_MAX, SCHEDULES_PER_RULE_MAX, Schedule, WeeklyWindows,
@@ -49,21 +50,11 @@ fn parse_time_zone(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -
     section.require("time_zone", "add a zone such as time_zone = \"Europe/Berlin\", or \"UTC\"", r)?;
     let (at, text) = section.string_with_offset("time_zone", r)?;
     let zone = find_time_zone(text);
+    let name = quote_for_message(text);
     if zone.is_none() {
-        let names: Vec<String> = TimeZoneDatabase::bundled().available().map(|it| it.to_string()).collect();
-        let names = || names.iter().map(String::as_str);
-        let is_city =
-            |name: &&str| name.rsplit('/').next().is_some_and(|city| city.eq_ignore_ascii_case(text));
-        let guess = names()
-            .find(is_city)
-            .or_else(|| closest_name_with_budget(text, names(), &mut r.suggestion_comparisons_left))
-            // A name that resembles an offset, such as `UTC+1`, means another time.
-            .filter(|_| !text.contains(|it: char| it.is_ascii_digit()));
-        let help = guess.map_or_else(
-            || "write a name that `timedatectl list-timezones` lists, such as \"Europe/Berlin\"".to_owned(),
-            |guess| format!("did you mean \"{guess}\"?"),
-        );
-        r.error(at, format!("{} is not a time zone", quote_for_message(text)), help);
+        r.error(at, format!("{name} is not a time zone"), advice_for_unknown_zone(text));
+    } else if let Some((problem, help)) = describe_misleading_zone(text) {
+        r.warn(at, format!("the time zone {name} {problem}"), help);
     }
     zone
 }
@@ -78,7 +69,15 @@ fn parse_weekly(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> O
     let mut windows: Vec<Range<u32>> = Vec::new();
     for (at, text) in entries.into_iter().take(WEEKLY_ENTRIES_MAX) {
         match parse_weekly_entry(text) {
-            Ok(more) => windows.extend(more),
+            Ok(more) => {
+                if let Some(gap) = more.first().and_then(|window| gap_before_midnight(window.end)) {
+                    let message = format!("{} ends one {gap} before midnight", quote_for_message(text));
+                    let help =
+                        "write 24:00 for the end of the day, because even a short gap can end connections";
+                    r.warn(at, message, help.to_owned());
+                }
+                windows.extend(more);
+            }
             Err(help) => r.error(at, format!("{} is not a weekly window", quote_for_message(text)), help),
         }
     }

@@ -24,6 +24,8 @@ const LOAD_AND_LIST: &str = r#"[ -z "$3" ] || export TZ="$3"
     nft --includepath "$1" --file "$2" >/dev/null && nft --json list ruleset && nft list chains"#;
 const LIST_HOOKS: &str = r#"nft --check --debug=netlink --includepath "$1" --file "$2" | grep ' hook '"#;
 
+const LOADED_IN_UTC_REMARK: &str = "nft could load the file's hours only in UTC. Times in quotes are unaffected, \
+    but correct the schedule of any `meta hour` or `meta time` that is written as a number";
 const EXPORT_HELP: &str = "run `nft -j list ruleset > ruleset.json` on the router, and import that file";
 
 /// Returns true if `text` is in the syntax of `nft -f`, and is neither JSON nor iptables rules.
@@ -38,7 +40,7 @@ fn first_words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns a remark for the summary if the script includes other files.
-pub(super) fn remark_on_includes(script: &str) -> Option<String> {
+fn remark_on_includes(script: &str) -> Option<String> {
     first_words(script).any(|word| word == "include").then(|| {
         "Included files were read from this machine. Check that none is missing, because nft silently skips \
          an `include` whose wildcard matches no file"
@@ -46,12 +48,14 @@ pub(super) fn remark_on_includes(script: &str) -> Option<String> {
     })
 }
 
-/// Returns what `nft -j list ruleset` prints after loading `script`, which is the decoded text of `file`.
+/// Returns what `nft -j list ruleset` prints after loading `script`, which is the decoded text of `file`. Adds
+/// to the `remarks` for the summary.
 pub(super) fn convert_to_json(
     file: &Path,
     script: &str,
     interfaces_by_zone: &[(String, Vec<String>)],
     time_zone: Option<&str>,
+    remarks: &mut Vec<String>,
 ) -> Result<String, CommandFailure> {
     let name: String = file.display().to_string();
     let setup_failure = |reason: String| {
@@ -76,10 +80,18 @@ pub(super) fn convert_to_json(
         .take(STAND_INS_MAX)
         .cloned()
         .collect();
-    let arguments: [&OsStr; 3] =
+    let mut arguments: [&OsStr; 3] =
         [include_directory.as_os_str(), copy.as_os_str(), time_zone.unwrap_or_default().as_ref()];
     let mut output: ShellOutput =
         load(directory.path(), &arguments, stand_ins.clone()).map_err(setup_failure)?;
+    // In a set, nft refuses a range of hours that contains midnight UTC. It lists quoted times as they were written,
+    // whatever the zone.
+    if !output.is_success && has_range_error(&output.stderr) {
+        arguments[2] = "UTC".as_ref();
+        output = load(directory.path(), &arguments, stand_ins.clone()).map_err(setup_failure)?;
+        remarks.push(LOADED_IN_UTC_REMARK.to_owned());
+    }
+    remarks.extend(remark_on_includes(script));
     if !output.is_success && has_flowtable_error(&output.stderr) {
         std::fs::write(&copy, remove_flowtables(script))
             .map_err(|e| setup_failure(format!("cannot write {}: {e}", copy.display())))?;
@@ -162,6 +174,10 @@ fn parse_hook_devices(hooks: &str) -> Vec<String> {
         .filter(|name| !name.is_empty())
         .map(str::to_owned)
         .collect()
+}
+
+fn has_range_error(errors: &str) -> bool {
+    errors.lines().any(|line| line.contains("Error: Range") && line.contains("negative size"))
 }
 
 fn has_flowtable_error(errors: &str) -> bool {

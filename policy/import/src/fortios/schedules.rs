@@ -2,8 +2,8 @@
 
 use super::super::draft::DraftTiming;
 use super::super::schedules::{
-    DAY_NAMES, OpenTimes, ScheduleWriter, UNKNOWN_TIME_ZONE_REASON, parse_date_time, parse_time_of_day,
-    window_on,
+    DAY_NAMES, OpenTimes, ScheduleWriter, UNKNOWN_TIME_ZONE_REASON, date_at_end_of_day, parse_date_time,
+    parse_time_of_day, stop_at_end_of_day, window_on,
 };
 use super::tables::{ConfigEntry, Vdom};
 use super::{UnsupportedConstruct, keys};
@@ -80,6 +80,7 @@ fn read_schedule(vdom: Vdom<'_>, name: &str) -> Option<OpenTimes> {
     if let Some(entry) = vdom.entry("firewall schedule recurring", name) {
         let time = |key: &str| parse_time_of_day(entry.value(key).unwrap_or("00:00"));
         let (start_s, end_s): (u32, u32) = (time("start")?, time("end")?);
+        let end_s: u32 = stop_at_end_of_day(start_s, end_s).unwrap_or(end_s);
         let window =
             |day: &String| Some(window_on(DAY_NAMES.iter().position(|it| it == day)?, start_s, end_s));
         let weekly = Some(entry.values("day").iter().map(window).collect::<Option<_>>()?);
@@ -91,6 +92,7 @@ fn read_schedule(vdom: Vdom<'_>, name: &str) -> Option<OpenTimes> {
     }
     let entry: &ConfigEntry = vdom.entry("firewall schedule onetime", name)?;
     let date = |key: &str| parse_date_time(&entry.values(key).join(" "), &["%H:%M %Y/%m/%d"]);
-    let times = OpenTimes { weekly: None, start: Some(date("start")?), end: Some(date("end")?) };
+    let end = date("end").map(|end| date_at_end_of_day(end).unwrap_or(end))?;
+    let times = OpenTimes { weekly: None, start: Some(date("start")?), end: Some(end) };
     keys::ONETIME_SCHEDULE_SCHEMA.handles_all(entry).then_some(times)
 }

@@ -107,6 +107,14 @@ pub(super) fn write_policies<'a, 't, 'd>(
         let rule = build_rule("permit", source, RuleFieldValue::Any, RuleFieldValue::Any);
         writer.push_rule("default-policy", "any", "any", rule, tree.line(permit_all))?;
     }
+    let is_scheduled_permit = |rule: &DraftRule| rule.action == "permit" && rule.timing.is_timed();
+    if writer.draft_policy.rule.iter().any(is_scheduled_permit)
+        && tree.find_active_path(root, &["security", "policies", "policy-rematch"]).is_none()
+    {
+        let message: &str = "A scheduled permit ends its sessions when the schedule closes. Without `policy-rematch`, \
+            Junos may let them continue. To keep them, add `keep_sessions = \"all\"` to the rule";
+        writer.report.remarks.push(message.to_owned());
+    }
     Ok(writer)
 }
 

@@ -1,8 +1,8 @@
 //! Converts `schedulers` to schedules.
 
 use super::super::schedules::{
-    DAY_NAMES, OpenTimes, ScheduleWriter, UNKNOWN_TIME_ZONE_REASON, WEEKLY_ENTRIES_MAX, parse_date_time,
-    parse_time_of_day, window_on,
+    DAY_NAMES, OpenTimes, ScheduleWriter, UNKNOWN_TIME_ZONE_REASON, WEEKLY_ENTRIES_MAX, date_at_end_of_day,
+    parse_date_time, parse_time_of_day, stop_at_end_of_day, window_on,
 };
 use super::tree::{ConfigTree, ROOT, StatementId};
 use jiff::tz::TimeZone;
@@ -47,18 +47,16 @@ fn read_scheduler(tree: &ConfigTree<'_>, scheduler: StatementId) -> Option<Vec<O
         let slot: Option<(u32, u32)> = match path[..] {
             ["description", _] => continue,
             ["start-date", start, "stop-date", end] => {
-                periods.push(OpenTimes { weekly: None, start: Some(date(start)?), end: Some(date(end)?) });
+                let end = date(end).map(|end| date_at_end_of_day(end).unwrap_or(end))?;
+                periods.push(OpenTimes { weekly: None, start: Some(date(start)?), end: Some(end) });
                 continue;
             }
             [day, ..] if day != "daily" && !DAY_NAMES.contains(&day) => return None,
             [_, "exclude"] => None,
             [_, "all-day"] => Some((0, SECONDS_PER_DAY)),
-            // Junos has no 24:00.
-            [_, "start-time", start, "stop-time", "23:59:59"] => {
-                Some((parse_time_of_day(start)?, SECONDS_PER_DAY))
-            }
             [_, "start-time", start, "stop-time", end] => {
-                Some((parse_time_of_day(start)?, parse_time_of_day(end)?))
+                let (start_s, end_s): (u32, u32) = (parse_time_of_day(start)?, parse_time_of_day(end)?);
+                Some((start_s, stop_at_end_of_day(start_s, end_s).unwrap_or(end_s)))
             }
             _ => return None,
         };

@@ -1,13 +1,17 @@
 //! Converts `-m time` of iptables, and `meta day`, `meta hour` and `meta time` of nftables, to conditions.
 
-use super::super::schedules::{DAY_NAMES, parse_date_time, parse_time_of_day, window_on};
+use super::super::schedules::{
+    DAY_NAMES, date_at_end_of_day, parse_date_time, parse_time_of_day, stop_at_end_of_day, window_on,
+};
 use super::flows::{LAST_SECOND_OF_WEEK, LOCAL_AXES, UTC_AXES};
 use super::iptables_options::Extension;
 use super::nft_json::{parse_range, str_or_empty};
 use super::ranges::RangeSet;
 use super::ruleset::MatchCondition;
+use jiff::civil::DateTime;
 use jiff::tz::Offset;
 use serde_json::Value;
+use tidegate_policy::times::gap_before_midnight;
 use tidegate_rules::SECONDS_PER_DAY;
 
 /// The value that `iptables-save` prints for a rule without `--datestop`.
@@ -25,8 +29,11 @@ pub(super) fn parse_iptables_time(time: &Extension<'_>) -> Option<MatchCondition
         return None;
     }
     let start_s: u32 = time.value("--timestart").map_or(Some(0), parse_time_of_day)?;
-    let end_s: u32 = time.value("--timestop").map_or(Some(SECONDS_PER_DAY - 1), parse_time_of_day)? + 1;
-    let slots: Vec<(u32, u32)> = match (start_s + 1 < end_s, time.has("--contiguous")) {
+    let stop_s: u32 = time.value("--timestop").map_or(Some(SECONDS_PER_DAY - 1), parse_time_of_day)?;
+    let end_of_day_s: Option<u32> = stop_at_end_of_day(start_s, stop_s);
+    let end_s: u32 = end_of_day_s.unwrap_or(stop_s + 1);
+    let slots: Vec<(u32, u32)> = match (start_s < stop_s || end_of_day_s.is_some(), time.has("--contiguous"))
+    {
         (true, _) => vec![(start_s, end_s)],
         (false, true) => vec![(start_s.max(end_s), end_s)],
         (false, false) => vec![(0, end_s), (start_s, SECONDS_PER_DAY)],
@@ -44,8 +51,12 @@ pub(super) fn parse_iptables_time(time: &Extension<'_>) -> Option<MatchCondition
         .collect::<Option<_>>()?;
     let is_negated: bool = time.find("--weekdays").is_some_and(|option| option.negated);
     let weekly: RangeSet = seconds_of_week((0..7).filter(|day| listed.contains(day) != is_negated), &slots);
-    let first_s: u128 = time.value("--datestart").map_or(Some(0), parse_date_s)?;
-    let last_s: u128 = time.value("--datestop").map_or(Some(NO_DATESTOP_S), parse_date_s)?;
+    let first_s: u128 = time.value("--datestart").map_or(Some(0), |text| date_s(parse_date(text)?))?;
+    let parse_last_s = |text: &str| {
+        let stop: DateTime = parse_date(text)?;
+        date_at_end_of_day(stop).map_or(date_s(stop), |midnight| Some(date_s(midnight)? - 1))
+    };
+    let last_s: u128 = time.value("--datestop").map_or(Some(NO_DATESTOP_S), parse_last_s)?;
     let period = RangeSet::from_range(first_s, if last_s == NO_DATESTOP_S { u128::MAX } else { last_s });
     let [week_axis, date_axis] = if is_local { LOCAL_AXES } else { UTC_AXES };
     Some(MatchCondition::All(vec![
@@ -74,16 +85,37 @@ pub(super) fn parse_nft_time<'j>(
                 seconds_of_week((first..=last).map(|day| (day as usize + 6) % 7), &[(0, SECONDS_PER_DAY)])
             }
             "hour" => {
-                let (first, last) = parse(|text| parse_time_of_day(text).map(u128::from))?;
-                seconds_of_week(0..7, &[(first as u32, last as u32 + 1)])
+                let (first, last) = parse(|text| parse_nft_hour(text).map(u128::from))?;
+                seconds_of_week(0..7, nft_slot(first as u32, last as u32).as_slice())
             }
             // The kernel compares nanoseconds, so the last second is excluded.
-            _ => parse(parse_date_s)
+            _ => parse(parse_nft_date_s)
                 .and_then(|(first, end)| Some(RangeSet::from_range(first, end.checked_sub(1)?)))?,
         };
         seconds.extend(matching.iter());
     }
     Some(MatchCondition::Time(LOCAL_AXES[usize::from(key == "time")], seconds.into_iter().collect()))
+}
+
+/// Parses a value of `meta hour`. West of UTC, nft 1.0.6 lists an evening hour as a negative number of seconds modulo
+/// 2^32, so that 22:00 becomes `1193044:28:16`.
+fn parse_nft_hour(text: &str) -> Option<u32> {
+    parse_time_of_day(text).or_else(|| {
+        let (hours, rest) = text.split_once(':')?;
+        let hours_s: u32 = hours.parse::<u32>().ok()?.checked_mul(3600)?;
+        let wrapped_s: u32 = hours_s.checked_add(parse_time_of_day(&format!("00:{rest}"))?)?;
+        wrapped_s.overflowing_add(SECONDS_PER_DAY).1.then(|| wrapped_s.wrapping_add(SECONDS_PER_DAY))
+    })
+}
+
+/// Returns the slot for an inclusive range of `meta hour`, or `None` if it is empty. The end of a day can also be the
+/// first value, because nft lists `00:00-23:59` as `!= 23:59-00:00` in most zones.
+fn nft_slot(first_s: u32, last_s: u32) -> Option<(u32, u32)> {
+    match (gap_before_midnight(first_s).filter(|_| first_s != last_s), stop_at_end_of_day(first_s, last_s)) {
+        (Some(_), Some(_)) => None,
+        (Some(_), None) => Some((0, last_s + 1)),
+        (None, end_s) => Some((first_s, end_s.unwrap_or(last_s + 1))),
+    }
 }
 
 /// Converts a comparison of `meta time` with `<`, `<=`, `>` or `>=`. Such a comparison of `meta hour` has no
@@ -93,7 +125,7 @@ pub(super) fn parse_nft_date_comparison(
     operator: &str,
     right: &Value,
 ) -> Option<MatchCondition> {
-    let from_s: u128 = parse_date_s(str_or_empty(right)).filter(|_| left["meta"]["key"] == "time")?;
+    let from_s: u128 = parse_nft_date_s(str_or_empty(right)).filter(|_| left["meta"]["key"] == "time")?;
     let later = MatchCondition::Time(LOCAL_AXES[1], RangeSet::from_range(from_s, u128::MAX));
     matches!(operator, "<" | "<=" | ">" | ">=").then(|| later.negated_if(operator.starts_with('<')))
 }
@@ -109,8 +141,16 @@ fn seconds_of_week(days: impl Iterator<Item = usize>, slots: &[(u32, u32)]) -> R
     ranges.collect()
 }
 
-/// Parses a date, with or without a time, into the value of a date axis.
-fn parse_date_s(text: &str) -> Option<u128> {
-    let formats: [&str; 4] = ["%Y-%m-%dT%H:%M:%S", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"];
-    Offset::UTC.to_timestamp(parse_date_time(text, &formats)?).ok()?.as_second().try_into().ok()
+fn parse_nft_date_s(text: &str) -> Option<u128> {
+    let date: DateTime = parse_date(text)?;
+    date_s(date_at_end_of_day(date).unwrap_or(date))
+}
+
+fn parse_date(text: &str) -> Option<DateTime> {
+    parse_date_time(text, &["%Y-%m-%dT%H:%M:%S", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"])
+}
+
+/// Returns the value of a date axis.
+fn date_s(date: DateTime) -> Option<u128> {
+    Offset::UTC.to_timestamp(date).ok()?.as_second().try_into().ok()
 }

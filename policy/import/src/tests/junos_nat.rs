@@ -324,6 +324,7 @@ fn nptv6_is_imported() {
     for then in ["prefix fd00:1::/48", "nptv6-prefix fd00:1::/64", "inet"] {
         assert_all_in_summary(&import_with(then), &["skipped: six"]);
     }
+    assert_all_in_summary(&import_with("inet"), &["add a [[nat64]] table"]);
 }
 
 /// Fails if a virtual address of the group is missing, duplicated or assigned to the wrong interface.

@@ -331,6 +331,68 @@ fn nftables_days_hours_and_dates_are_converted() {
     );
 }
 
+fn nft_hours(operator: &str, first: &str, last: &str) -> String {
+    nftables(&[("hour", operator, json!({"range": [first, last]}))])
+}
+
+/// Fails if the hours that nft 1.0.6 lists as negative numbers are not decoded.
+#[test]
+fn nftables_evenings_west_of_utc_are_converted() {
+    for (first, last, window) in [
+        ("1193044:28:16", "06:00", "22:00-24:00"),
+        ("1193042:28:16", "1193044:28:16", "20:00-22:00:01"),
+        ("18:00", "1193046:28", "18:00-23:59:45"),
+    ] {
+        let imported = import_in(Some("America/New_York"), Vendor::Nftables, &nft_hours("==", first, last));
+        assert!(imported.policy.contains(window), "{}", imported.policy);
+    }
+}
+
+/// Fails if a window or a period that lasts until the end of the day leaves a gap, or reaches into the next day.
+#[test]
+fn end_of_day_becomes_midnight() {
+    let evening = |stop: &str| {
+        let recurring: String = format!("s; day monday; start 18:00; end {stop}");
+        [
+            (Vendor::Junos, junos(&[&format!("monday start-time 18:00 stop-time {stop}")])),
+            (Vendor::FortiOs, fortios("schedule s", &[("recurring", &recurring)])),
+            (Vendor::Iptables, iptables(&format!("--timestart 18:00 --timestop {stop} --kerneltz"))),
+            (Vendor::Nftables, nft_hours("==", "18:00", stop)),
+        ]
+    };
+    let others = [
+        (Vendor::Junos, junos(&["start-date 2027-07-05.18:00 stop-date 2027-07-05.23:59"])),
+        (
+            Vendor::FortiOs,
+            fortios("schedule s", &[("onetime", "s; start 18:00 2027/07/05; end 23:59 2027/07/05")]),
+        ),
+        (Vendor::Iptables, iptables("--datestart 2027-07-05T18:00 --datestop 2027-07-05T23:59 --kerneltz")),
+        (
+            Vendor::Nftables,
+            nftables(&[("time", "==", json!({"range": ["2027-07-05 18:00:00", "2027-07-05 23:59:59"]}))]),
+        ),
+        (Vendor::Nftables, nft_hours("!=", "1193046:28:15", "18:00")),
+    ];
+    for (vendor, text) in ["23:59", "23:59:59", "00:00"].into_iter().flat_map(evening).chain(others) {
+        let imported = import_in(BERLIN, vendor, &text);
+        let times =
+            [("05 17:00", CLOSED), ("05 23:59:30", OPEN), ("05 23:59:59", OPEN), ("06 00:00", CLOSED)];
+        assert_ports(&imported, "Europe/Berlin", &times);
+    }
+    let all_day = import_in(BERLIN, Vendor::Nftables, &nft_hours("!=", "23:59", "00:00"));
+    assert_ports(&all_day, "Europe/Berlin", &[("05 23:59:30", OPEN), ("06 00:00", OPEN)]);
+    let never = import_in(BERLIN, Vendor::Nftables, &nft_hours("==", "23:59", "00:00"));
+    assert_ports(&never, "Europe/Berlin", &[("05 12:00", CLOSED), ("06 00:00", CLOSED)]);
+}
+
+#[test]
+fn junos_summary_mentions_ended_sessions() {
+    for (statement, has_remark) in [("", true), ("set security policies policy-rematch\n", false)] {
+        let imported = import_in(BERLIN, Vendor::Junos, &(junos(&["monday all-day"]) + statement));
+        assert_eq!(imported.general_remarks.iter().any(|it| it.contains("keep_sessions")), has_remark);
+    }
+}
+
 /// Fails if a local time is imported without a known zone.
 #[test]
 fn time_zone_is_never_guessed() {
@@ -388,7 +450,7 @@ fn unsupported_schedules_fail_closed() {
         (Vendor::Iptables, iptables("! --timestart 08:00")),
         (Vendor::Iptables, iptables("--datestop 9999-12-31T23:59:59")),
         (Vendor::Nftables, nftables(&[("hour", ">=", json!("08:00"))])),
-        (Vendor::Nftables, nftables(&[("hour", "==", json!({"range": ["08:00", "1193042:28:16"]}))])),
+        (Vendor::Nftables, nftables(&[("hour", "==", json!({"range": ["08:00", "1193000:28:16"]}))])),
         (Vendor::Nftables, nftables(&[("day", "==", json!({"range": ["Saturday", "Sunday"]}))])),
         (Vendor::Nftables, nftables(&[("hour", "==", json!({"set": seconds}))])),
     ] {
@@ -404,6 +466,7 @@ fn run_chain(chain: &[ModelRule], sub: &[ModelRule], port: u16, second: i64) -> 
     for ((first, last), hours, target) in chain {
         let is_in_window = |(start, stop): (i64, i64)| match start < stop {
             true => second >= start * 3600 && second <= stop * 3600,
+            false if stop == 0 => second >= start * 3600,
             false => second >= start * 3600 || second <= stop * 3600,
         };
         match *target {

@@ -167,6 +167,9 @@ impl NatWriter<'_, '_, '_, '_> {
                     _ => Err(format!("address {name} is not a single prefix")),
                 }
             }
+            ("inet", _) => {
+                Err("`static-nat inet` is NAT64, which is not imported; add a [[nat64]] table".to_owned())
+            }
             (other, _) => Err(format!("`static-nat {other}` is not supported")),
         }
     }
