@@ -33,6 +33,7 @@ pub mod names;
 mod nat;
 mod nat64;
 mod nat64_entry;
+mod next_change;
 mod objects;
 mod order;
 pub mod predefined;
@@ -82,6 +83,7 @@ pub use model::{
 pub use nat::{NatRules, PoolAddresses, TranslatedDestination};
 pub use nat64::{Nat64Reach, Nat64Rules};
 pub use nat64_entry::{NAT64_PREFIXES_MAX, Nat64, Nat64Prefix};
+pub use next_change::NextChanges;
 pub use objects::{
     AddressList, AddressListCondition, AddressRef, AddressSet, Alg, Application, ApplicationRef,
     ApplicationTerm, ConfiguredIdleTimeout, PortRange, ReversePath, ServiceRef, Zone, ZoneRef, ZoneService,

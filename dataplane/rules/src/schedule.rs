@@ -2,7 +2,7 @@
 
 use crate::KeepSessions;
 use jiff::Timestamp;
-use jiff::civil::DateTime;
+use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,9 +10,7 @@ use std::sync::Arc;
 pub const SCHEDULES_MAX: usize = 1024;
 pub const SCHEDULES_PER_RULE_MAX: usize = 64;
 pub const SECONDS_PER_DAY: u32 = 86_400;
-const SECONDS_PER_WEEK: u32 = 7 * SECONDS_PER_DAY;
-/// Bounds the search for a rule's next change, because schedules that complement each other have edges for ever.
-const EXAMINED_EDGES_MAX: usize = 1024;
+pub(crate) const SECONDS_PER_WEEK: u32 = 7 * SECONDS_PER_DAY;
 
 /// A Unix time in seconds, or `None` while the node does not know the time.
 pub type ScheduleTime = Option<i64>;
@@ -43,10 +41,8 @@ impl WeeklyWindows {
         WeeklyWindows(merged)
     }
 
-    /// Returns whether `local` is in a window, and the number of seconds for which that holds at least.
-    fn state_at(&self, local: DateTime) -> (bool, u32) {
-        let second = local.weekday().to_monday_zero_offset() as u32 * SECONDS_PER_DAY
-            + local.time().duration_since(jiff::civil::Time::midnight()).as_secs() as u32;
+    /// Returns whether a `second` of the week is in a window, and the number of seconds for which that holds at least.
+    pub(crate) fn state_at(&self, second: u32) -> (bool, u32) {
         match self.0.get(self.0.partition_point(|it| it.end <= second)) {
             Some(window) if window.start <= second => (true, window.end - second),
             Some(window) => (false, window.start - second),
@@ -69,19 +65,28 @@ pub struct Schedule {
 
 impl Schedule {
     pub fn is_open_at(&self, unix_s: i64) -> bool {
-        self.period.contains(&unix_s) && self.weekly.state_at(self.time_zone.to_datetime(timestamp(unix_s))).0
+        self.period.contains(&unix_s) && self.weekly.state_at(self.second_of_week(unix_s)).0
     }
 
-    /// Returns a later time up to which the schedule neither opens nor closes, or `None` if it has ended.
+    /// Returns a later time up to which the schedule neither opens nor closes, or `None` if it has ended. Members
+    /// compare the result to detect different time zone rules, so it must be the same in all releases.
     pub fn next_possible_edge(&self, unix_s: i64) -> Option<i64> {
         if !self.period.contains(&unix_s) {
             return Some(self.period.start).filter(|start| *start > unix_s);
         }
-        let now = timestamp(unix_s);
-        let window_edge = unix_s + i64::from(self.weekly.state_at(self.time_zone.to_datetime(now)).1);
-        let offset_change =
-            self.time_zone.following(now).next().map_or(i64::MAX, |it| it.timestamp().as_second());
-        Some(window_edge.min(offset_change).min(self.period.end))
+        let window_edge = unix_s + i64::from(self.weekly.state_at(self.second_of_week(unix_s)).1);
+        Some(window_edge.min(self.next_offset_change(unix_s)).min(self.period.end))
+    }
+
+    /// Returns the local time in seconds from the start of Monday.
+    pub(crate) fn second_of_week(&self, unix_s: i64) -> u32 {
+        let local: DateTime = self.time_zone.to_datetime(timestamp(unix_s));
+        local.weekday().to_monday_zero_offset() as u32 * SECONDS_PER_DAY
+            + local.time().duration_since(Time::midnight()).as_secs() as u32
+    }
+
+    pub(crate) fn next_offset_change(&self, unix_s: i64) -> i64 {
+        self.time_zone.following(timestamp(unix_s)).next().map_or(i64::MAX, |it| it.timestamp().as_second())
     }
 }
 
@@ -106,18 +111,6 @@ impl RuleTiming {
 
     pub fn has_expired_at(&self, unix_s: i64) -> bool {
         self.expires_unix_s.is_some_and(|expiry| expiry <= unix_s)
-    }
-
-    /// Returns the next time at which the rule becomes active or inactive, if there is one.
-    pub fn next_change(&self, schedules: &[Schedule], unix_s: i64) -> Option<i64> {
-        let is_active = self.is_active_at(schedules, unix_s);
-        let next_edge =
-            |after: &i64| self.own_schedules(schedules).filter_map(|it| it.next_possible_edge(*after)).min();
-        std::iter::successors(Some(unix_s), next_edge)
-            .take(EXAMINED_EDGES_MAX)
-            .take_while(|edge| !self.has_expired_at(*edge))
-            .find(|edge| self.is_active_at(schedules, *edge) != is_active)
-            .or(self.expires_unix_s.filter(|_| is_active))
     }
 
     pub fn own_schedules<'a>(&'a self, schedules: &'a [Schedule]) -> impl Iterator<Item = &'a Schedule> {

@@ -102,6 +102,79 @@ fn old_zone_names_stay_valid() {
     }
 }
 
+/// Fails if the advice leads to a zone that may be hours away.
+#[test]
+fn only_an_exact_city_is_suggested() {
+    let advice = |zone| check(&scheduled(zone, OFFICE), "p").errors[0].suggestion.clone().unwrap();
+    for zone in ["new york", "America/New York", "America-NewYork"] {
+        assert_eq!(advice(zone), "did you mean \"America/New_York\"?");
+    }
+    for zone in ["PST", "CST", "BST", "Asia/Beijing", "Europe/Cordoba", "GMT+1", "GMT-1", "/"] {
+        assert!(advice(zone).contains("list-timezones"), "{zone}");
+    }
+}
+
+#[test]
+fn misleading_times_are_warnings() {
+    let weekly = |entry: &str| scheduled("UTC", &format!("weekly = '{entry}'"));
+    for (text, problem, fix) in [
+        (scheduled("est", OFFICE), "no daylight saving", "America/New_York"),
+        (scheduled("MST", OFFICE), "no daylight saving", "America/Phoenix"),
+        (scheduled("Etc/GMT+1", OFFICE), "means UTC-1", "list-timezones"),
+        (scheduled("Etc/GMT-14", OFFICE), "means UTC+14", "list-timezones"),
+        (weekly("mon-sun 00:00-23:59"), "one minute before midnight", "24:00"),
+        (weekly("sun 22:00-23:59:59"), "one second before midnight", "24:00"),
+    ] {
+        let report = check(&text, "p");
+        let [warning] = &report.warnings[..] else { panic!("{text}\n{}", format_diagnostics(&report)) };
+        assert!(report.parsed_policy.is_some() && warning.message.contains(problem), "{warning}");
+        assert!(warning.suggestion.as_ref().unwrap().contains(fix), "{warning}");
+    }
+    let zones = ["Etc/GMT", "Etc/GMT+0", "EST5EDT", "CET"].map(|it| scheduled(it, OFFICE));
+    for text in zones.into_iter().chain(["mon 00:00-24:00", "mon 23:59-00:00"].map(weekly)) {
+        assert_eq!(format_diagnostics(&check(&text, "p")), "");
+    }
+}
+
+/// Returns a policy whose only rule has a schedule for each zone and its keys.
+fn with_schedules(schedules: &[(&str, String)], rule_keys: &str) -> String {
+    let table = |(i, (zone, keys)): (usize, &(&str, String))| {
+        format!("[[schedule]]\nname = 's{i}'\ntime_zone = '{zone}'\n{keys}\n")
+    };
+    let names = Vec::from_iter((0..schedules.len()).map(|i| format!("s{i}")));
+    let tables = String::from_iter(schedules.iter().enumerate().map(table));
+    format!("{ZONES}{tables}{}", rule("timed", "permit", &format!("schedule = {names:?}\n{rule_keys}")))
+}
+
+/// Fails if the search visits every edge of windows that fill the week, because it then gives up before their end.
+#[test]
+fn search_skips_weeks_without_a_gap() {
+    let end = "end = '2090-01-01 00:00'";
+    let day_and_night = ["06:00-22:00", "22:00-06:00"].map(|it| format!("weekly = 'mon-sun {it}'\n{end}"));
+    for keys in [&[end.to_owned()][..], &day_and_night] {
+        let schedules = Vec::from_iter(keys.iter().map(|it| ("Europe/Berlin", it.clone())));
+        let text = with_schedules(&schedules, "");
+        assert_eq!(changes(&text, "2027-01-01T00:00Z", 2), ["2090-01-01T00:00:00+01:00"]);
+    }
+}
+
+#[test]
+fn rules_that_share_a_search_keep_their_own_expiry() {
+    let expiring = |hour| {
+        rule(&format!("r{hour}"), "permit", &format!("schedule = 's'\nexpires = '2027-03-01T{hour}:00Z'"))
+    };
+    let text = scheduled("UTC", OFFICE) + &["07", "12", "20"].map(expiring).concat();
+    let file = check(&text, "p").parsed_policy.unwrap();
+    let at = |hour: i64| unix_s("2027-03-01T00:00Z") + hour * 3600;
+    let states = |hour| {
+        let mut changes = tidegate_rules::NextChanges::new(&file.schedules, at(hour));
+        Vec::from_iter(file.rules.iter().map(|it| changes.state_of(it.timing.as_ref().unwrap())))
+    };
+    let (until_8, until_18) = ((false, Some(at(8))), (true, Some(at(18))));
+    assert_eq!(states(6), [until_8, (false, None), until_8, until_8]);
+    assert_eq!(states(9), [until_18, (false, None), (true, Some(at(12))), until_18]);
+}
+
 #[test]
 fn expired_rule_is_only_a_warning() {
     let expiring = ZONES.to_owned() + &rule("timed", "permit", "expires = '2027-03-15T18:00:00+01:00'");
@@ -129,6 +202,10 @@ fn mistakes_have_a_location_and_a_fix() {
         (weekly("mon 24:00-02:00"), "weekly", "00:00 and the next day"),
         (weekly("mon 00:00-00:00"), "weekly", "00:00-24:00"),
         (weekly("é 1-é"), "weekly", "such as 18:30"),
+        (weekly("mon\u{2013}fri 08:00-18:00"), "weekly", "typographic dash \"\u{2013}\" (U+2013)"),
+        (weekly("mon 08:00\u{2014}18:00"), "weekly", "typographic dash"),
+        (scheduled("UTC", "end = '2027\u{2011}03-01 00:00'"), "end", "typographic dash"),
+        (with_rule("permit", "expires = '2027-03-15T18:00\u{2212}05:00'"), "expires", "typographic dash"),
         (scheduled("UTC", &many), "weekly", "combine the days"),
         (scheduled("UTC", ""), "[[schedule]]", "add weekly"),
         (scheduled("Berlin", OFFICE), "time_zone", "Europe/Berlin"),
@@ -197,6 +274,27 @@ fn policy_with_windows(zone: &str, windows: &[Window]) -> PolicyFile {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
+
+    /// Fails if the search jumps over a gap between schedules, which may differ in their zones and periods.
+    #[test]
+    fn next_change_of_several_schedules_matches_a_scan(
+        tables in prop::collection::vec((0..3usize, 0..24, 1..24, 24..29, 1..9), 1..5),
+    ) {
+        let schedules = Vec::from_iter(tables.iter().map(|(zone, hour, length, start, end)| {
+            let weekly = format!("weekly = 'mon-sun {hour:02}:00-{:02}:00'", (hour + length) % 24);
+            let period = format!("start = '2027-03-{start} 03:00'\nend = '2027-04-0{end} 05:00'");
+            (CLOCK_CHANGES[zone / 2 * 2].0, format!("{weekly}\n{period}"))
+        }));
+        let file = check(&with_schedules(&schedules, "expires = '2027-04-07T12:00Z'"), "p").parsed_policy.unwrap();
+        let timing = file.rules[0].timing.as_ref().unwrap();
+        let mut expected = None;
+        for time in (0..20 * 24).rev().map(|hour| unix_s("2027-03-22T00:00Z") + hour * 3600) {
+            prop_assert_eq!(timing.next_change(&file.schedules, time), expected, "at {}", time);
+            if timing.is_active_at(&file.schedules, time) != timing.is_active_at(&file.schedules, time - 1) {
+                expected = Some(time);
+            }
+        }
+    }
 
     #[test]
     fn windows_match_a_wall_clock_across_daylight_saving(windows in windows()) {

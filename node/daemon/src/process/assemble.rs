@@ -68,7 +68,7 @@ use tidegate_xdp::port::PortSelector;
 use tidegate_xdp::ports::{PortSettings, max_sockets_per_worker};
 use tidegate_xdp::socket::{RingSizes, SocketMode};
 use tidegate_xdp::workers::WorkerThreadsConfig;
-use tokio::runtime::Handle;
+use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -95,6 +95,8 @@ pub(crate) struct NodeAssemblyInputs {
     pub saved_sessions: Option<SavedSessions>,
     /// The runtime for VPN encryption.
     pub gateway_runtime: Handle,
+    /// The runtime for the tasks of [`UpdateDelivery`].
+    pub delivery_runtime: Handle,
 }
 
 /// The workers, and the state that must exist before they start.
@@ -148,6 +150,7 @@ pub(crate) fn assemble_node(
         WatcherRegistry::new(dataplane.workers.clone(), config.exports_all_sessions());
     let flow_logs: Arc<FlowLogs> =
         Arc::new(FlowLogs::start(&config, &dataplane.mirror_handle, dataplane.engine_params.clock, tasks));
+    let on_delivery_threads: EnterGuard<'_> = params.delivery_runtime.enter();
     let update_delivery: UpdateDelivery = UpdateDelivery::start(
         &dataplane.workers,
         active_policy.map(|p| p.policy.clone()),
@@ -156,6 +159,7 @@ pub(crate) fn assemble_node(
         dataplane.mirror_handle.subscribe_updates(),
         tasks,
     );
+    drop(on_delivery_threads);
     let drills: DrillCoordinatorState = DrillCoordinatorState::new(&config.cluster.state_directory);
     let rule_usage: Arc<RuleUsageStore> = Arc::new(RuleUsageStore::open(&config.cluster.state_directory));
     record_startup_events(&journal, active_policy);

@@ -48,6 +48,9 @@ use tokio::task::JoinSet;
 
 /// Control plane threads. They are mostly idle, and leave the cores to the workers.
 const CONTROL_THREADS: usize = 2;
+/// Threads that pass updates to the workers. They run no commands, which could delay the edge of a schedule. With two, one
+/// can compare large address lists while the other delivers.
+const DELIVERY_THREADS: usize = 2;
 /// Threads for cluster traffic. Each incoming message passes through several tasks, and a single thread
 /// avoids cross-thread wakeups.
 const CLUSTER_NETWORK_THREADS: usize = 1;
@@ -57,7 +60,7 @@ const GATEWAY_THREADS_PER_WORKER: usize = 1;
 /// stopping each tokio runtime.
 const SHUTDOWN_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Nice value of the control, network and gateway threads (see nice(2)). On a machine with few CPUs, listing
+/// Nice value of the control, delivery, network and gateway threads (see nice(2)). On a machine with few CPUs, listing
 /// many sessions must not starve the workers.
 const NON_WORKER_THREAD_NICE: i32 = 10;
 
@@ -70,6 +73,13 @@ const INCARNATION_CLOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const INCARNATION_CLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before retrying to bind the metrics address.
 const METRICS_BIND_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The runtimes other than that of the control threads.
+struct RuntimeHandles {
+    network: Handle,
+    gateway: Handle,
+    delivery: Handle,
+}
 
 /// Builds the router of the control socket.
 type ControlRouterFn = fn(Arc<Node>, Arc<MetricsRenderer>) -> Router;
@@ -124,17 +134,15 @@ fn run_node(config_path: &Path, build_router: ControlRouterFn) -> Result<(), Com
         "gateway",
         GATEWAY_THREADS_PER_WORKER * usize::from(config.workers.worker_count.max(1)),
     )?;
-    let result = control.block_on(run_daemon(
-        config,
-        is_first_start,
-        guards,
-        socket,
-        build_router,
-        network.handle().clone(),
-        gateway.handle().clone(),
-    ));
+    let delivery = build_runtime("delivery", DELIVERY_THREADS)?;
+    let runtimes = RuntimeHandles {
+        network: network.handle().clone(),
+        gateway: gateway.handle().clone(),
+        delivery: delivery.handle().clone(),
+    };
+    let result = control.block_on(run_daemon(config, is_first_start, guards, socket, build_router, runtimes));
     logging::silence_library_logs();
-    for runtime in [control, network, gateway] {
+    for runtime in [control, delivery, network, gateway] {
         runtime.shutdown_timeout(SHUTDOWN_STEP_TIMEOUT);
     }
     result
@@ -307,20 +315,12 @@ async fn run_daemon(
     fail_closed_guard_status: GuardStatus,
     mut socket: ControlSocket,
     build_router: ControlRouterFn,
-    network_runtime: Handle,
-    gateway_runtime: Handle,
+    runtimes: RuntimeHandles,
 ) -> Result<(), CommandFailure> {
     let mut signals = SignalHandlers::new()?;
     let mut tasks = JoinSet::new();
-    let (node, xdp, incarnation) = start_node(
-        config,
-        is_first_start,
-        fail_closed_guard_status,
-        network_runtime,
-        gateway_runtime,
-        &mut tasks,
-    )
-    .await?;
+    let (node, xdp, incarnation) =
+        start_node(config, is_first_start, fail_closed_guard_status, runtimes, &mut tasks).await?;
     let (stop, stopping) = watch::channel(false);
     let mut servers: JoinSet<()> = start_servers(&node, &mut socket, build_router, stopping)?;
     let (withdraw_tx, withdraw_rx) = watch::channel(false);
@@ -367,15 +367,14 @@ async fn start_node(
     mut config: Config,
     is_first_start: bool,
     fail_closed_guard_status: GuardStatus,
-    network_runtime: Handle,
-    gateway_runtime: Handle,
+    runtimes: RuntimeHandles,
     tasks: &mut JoinSet<()>,
 ) -> Result<(Arc<Node>, Option<Arc<XdpWorkers>>, u32), CommandFailure> {
     let policy_store = Arc::new(PolicyStore::open(&config, is_first_start));
     let impairments = Arc::<SharedImpairment>::default();
     let listen_addresses = config.cluster.listen_addresses.clone();
     let member_starter = MemberStarter::new(
-        network_runtime,
+        runtimes.network,
         MemberOptions { listen_addresses, impairments: impairments.clone(), ..MemberOptions::default() },
     );
     let (member_cluster, local_policy) =
@@ -404,7 +403,8 @@ async fn start_node(
         member_starter: member_starter.with_incarnation(incarnation),
         fault_injector: faults,
         saved_sessions,
-        gateway_runtime,
+        gateway_runtime: runtimes.gateway,
+        delivery_runtime: runtimes.delivery,
     };
     let (node, xdp) = assemble_node(params, tasks)?;
     if last_stop::take_sessions_on_peer(&node.core.config.cluster.state_directory) {

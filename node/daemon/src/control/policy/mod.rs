@@ -38,7 +38,7 @@ use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::origin::ExportOrigin;
 use tidegate_policy::peer_records::without_reserved_comments;
 use tidegate_policy::secrets::redact;
-use tidegate_rules::{Action, KeepSessions, PolicyFile, Rule, RuleLimit, RuleTiming, ScheduleTime};
+use tidegate_rules::{Action, KeepSessions, NextChanges, PolicyFile, Rule, RuleLimit, RuleTiming};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
 use tidegate_sync::format::Format;
 use tidegate_sync_net::blocking::run_blocking;
@@ -104,11 +104,23 @@ fn is_fair_share_available(node: &Node) -> bool {
 }
 
 fn all_rule_details(node: &Node, file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleDetails> {
-    let time: ScheduleTime = node.core.time_for_queries();
-    file.rules.iter().enumerate().map(|(i, rule)| rule_details(file, rule, time, hits(i))).collect()
+    let mut changes: Option<NextChanges<'_>> =
+        node.core.time_for_queries().map(|now| NextChanges::new(&file.schedules, now));
+    let details = file.rules.iter().enumerate().map(|(i, rule)| {
+        let timing = rule.timing.as_ref().map(|timing| {
+            timing_details(file, timing, changes.as_mut().map(|changes| changes.state_of(timing)))
+        });
+        rule_details(file, rule, timing, hits(i))
+    });
+    run_blocking(|| details.collect())
 }
 
-fn timing_details(file: &PolicyFile, timing: &RuleTiming, time: ScheduleTime) -> RuleTimingDetails {
+/// `state` is the result of [`NextChanges::state_of`], or `None` while the time is unknown.
+fn timing_details(
+    file: &PolicyFile,
+    timing: &RuleTiming,
+    state: Option<(bool, Option<i64>)>,
+) -> RuleTimingDetails {
     let format_time = |unix_s: i64| timing.format_time(&file.schedules, unix_s);
     RuleTimingDetails {
         schedule: timing.own_schedules(&file.schedules).map(|it| it.name.to_string()).collect(),
@@ -119,12 +131,17 @@ fn timing_details(file: &PolicyFile, timing: &RuleTiming, time: ScheduleTime) ->
             KeepSessions::None => "none",
         }
         .to_owned(),
-        in_force: time.map(|now| timing.is_active_at(&file.schedules, now)),
-        next_change: time.and_then(|now| timing.next_change(&file.schedules, now)).map(format_time),
+        in_force: state.map(|(is_active, _)| is_active),
+        next_change: state.and_then(|(_, change)| change).map(format_time),
     }
 }
 
-fn rule_details(file: &PolicyFile, rule: &Rule, time: ScheduleTime, hits: Option<u64>) -> RuleDetails {
+fn rule_details(
+    file: &PolicyFile,
+    rule: &Rule,
+    timing: Option<RuleTimingDetails>,
+    hits: Option<u64>,
+) -> RuleDetails {
     let [source, destination] = file.source_and_destination_names(rule);
     RuleDetails {
         from_zone: file.zone_name(rule.from).to_string(),
@@ -149,7 +166,7 @@ fn rule_details(file: &PolicyFile, rule: &Rule, time: ScheduleTime, hits: Option
             }
         },
         matches_only_dnat: rule.matches_only_dnat_flows,
-        timing: rule.timing.as_ref().map(|it| timing_details(file, it, time)),
+        timing,
         enabled: rule.enabled,
         hits,
         cluster_usage: None,
