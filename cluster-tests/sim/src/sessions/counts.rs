@@ -98,18 +98,18 @@ counts! {
     files_restored: 10,
     /// With schedules: policy changes that move an edge, trials that the cluster rolled back, and trials that a node
     /// rolled back on its own.
-    edges_moved: 0,
-    trials_rolled_back: 0,
-    local_rollbacks: 0,
+    edges_moved: 600,
+    trials_rolled_back: 200,
+    local_rollbacks: 60,
     /// With schedules: faults of the network, of a node's power, of a cable and of a clock.
-    partitions_with_schedules: 0,
-    restarts_with_schedules: 0,
-    cables_lost: 0,
-    clock_errors: 0,
+    partitions_with_schedules: 140,
+    restarts_with_schedules: 380,
+    cables_lost: 90,
+    clock_errors: 50,
     /// Permitted connections that an outdated node has denied, and that worked in the end.
-    connections_outlasting_old_policy: 0,
+    connections_outlasting_old_policy: 5,
     /// Ends of connections that had to get a reset after an edge.
-    edge_resets_checked: 0,
+    edge_resets_checked: 2_000,
     /// New flows that a node had to judge by the right time, although a clock was wrong.
-    flows_checked_beside_wrong_clock: 0,
+    flows_checked_beside_wrong_clock: 80_000,
 }

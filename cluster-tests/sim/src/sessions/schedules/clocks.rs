@@ -1,6 +1,6 @@
 //! The members' clocks, of which one may be wrong, and the rounds in which the nodes compare them.
 
-use super::run::ScheduleRun;
+use super::ScheduleRun;
 use super::timetable::START_UNIX_MS;
 use crate::rng::Rng;
 use tidegate_sync::agreed_time::{AgreedTime, ClockReport, LocalClocks, READING_TIMEOUT_MS};

@@ -5,9 +5,9 @@
 //! - Without a quorum, a node sends resets only if it is active, or if there are no groups and it forwarded the last packet.
 //! - After an edge, no denied session remains on a node that may reset it, and each end that such a node reaches gets a reset.
 
+use super::ScheduleRun;
 use super::edge_checks::TOLERANCE_MS;
 use super::hosts::{Connection, Kind};
-use super::run::ScheduleRun;
 use super::site::{CLIENT, NODES_MAX};
 use super::timetable::Service;
 use crate::sessions::frame::flow_tuple;

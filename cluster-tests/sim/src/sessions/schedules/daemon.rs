@@ -1,7 +1,7 @@
 //! Does the daemon's work around the engines: starts members, and delivers policies, edges and the witness's heartbeats.
 
+use super::ScheduleRun;
 use super::consensus::DesiredPolicy;
-use super::run::ScheduleRun;
 use super::timetable::START_UNIX_MS;
 use crate::sessions::frame::{CLIENT_SIDE, SERVER_SIDE};
 use crate::sessions::oracle::SessionViolation;

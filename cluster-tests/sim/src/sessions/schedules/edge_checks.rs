@@ -1,7 +1,7 @@
 //! Finds each node's edges by sending new flows through it. Once the node could learn the right time, one wrong clock
 //! must move no edge by more than `TOLERANCE_MS`, and no fault may repeat an edge.
 
-use super::run::ScheduleRun;
+use super::ScheduleRun;
 use super::site::NODES_MAX;
 use super::timetable::{PROBE_SERVER, Service, Timetable};
 use crate::sessions::frame::{self, CLIENT_SIDE, FlowTuple, SimSegment, UDP};

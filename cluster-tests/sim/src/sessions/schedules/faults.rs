@@ -1,6 +1,6 @@
 //! The faults and their repairs, and an operator who changes the policy.
 
-use super::run::ScheduleRun;
+use super::ScheduleRun;
 use super::timetable::{Service, Timetable};
 use crate::rng::Rng;
 use crate::sessions::oracle::SessionViolation;

@@ -13,15 +13,24 @@ mod edge_checks;
 mod faults;
 mod hosts;
 mod routes;
-mod run;
 mod site;
 mod timetable;
 mod traffic;
 
+use super::clean_stop::{Disks, Safeguards};
+use super::counts::Counts;
 use super::oracle::SessionViolation;
 use super::world::SessionWorld;
-use run::ScheduleRun;
-use timetable::LAST_EDGE_S;
+use clocks::Clocks;
+use connection_checks::ConnectionChecks;
+use consensus::Consensus;
+use daemon::Daemon;
+use edge_checks::EdgeChecks;
+use faults::Faults;
+use hosts::Connection;
+use routes::Routes;
+use site::{NODES_MAX, Site};
+use timetable::{LAST_EDGE_S, Timetable};
 
 const STEP_MS: i64 = 25;
 const CHECK_INTERVAL_MS: i64 = 250;
@@ -43,7 +52,59 @@ pub(super) fn simulate(world: &mut SessionWorld) -> Result<(), SessionViolation>
     Ok(())
 }
 
-impl ScheduleRun<'_> {
+struct ScheduleRun<'a> {
+    world: &'a mut SessionWorld,
+    now: i64,
+    counts: Counts,
+    site: Site,
+    disks: Disks,
+    consensus: Consensus,
+    clocks: Clocks,
+    daemons: [Daemon; NODES_MAX],
+    routes: Routes,
+    faults: Faults,
+    connections: Vec<Connection>,
+    connection_checks: ConnectionChecks,
+    edge_checks: EdgeChecks,
+}
+
+impl<'a> ScheduleRun<'a> {
+    fn new(world: &'a mut SessionWorld) -> Self {
+        let site: Site = Site::random(&mut world.rng);
+        world.log(None, || format!("schedules on {site:?}"));
+        world.plan.nodes = site.nodes;
+        let workers: [u16; 4] = world.plan.workers;
+        world.prepare_numbered_connections(1_024);
+        let plan = &mut world.plan;
+        (plan.workers, plan.starts_with_policy, plan.idle_poll_interval_us) = (workers, false, 50_000);
+        (plan.heartbeat_interval_ms, plan.max_missed_heartbeats, plan.comparison_interval_ms) =
+            (150, 3, 2_000);
+        let rng = &mut world.rng;
+        ScheduleRun {
+            now: 0,
+            counts: Counts::default(),
+            disks: Disks::new(site.nodes, Safeguards::ALL),
+            consensus: Consensus::new(site.members, Timetable::random(rng)),
+            clocks: Clocks::random(site.members, rng),
+            daemons: Default::default(),
+            routes: Routes::random(rng),
+            faults: Faults::random(rng),
+            connections: Vec::new(),
+            connection_checks: ConnectionChecks::default(),
+            edge_checks: EdgeChecks::default(),
+            site,
+            world,
+        }
+    }
+
+    fn random_ms(&mut self, low: u64, high: u64) -> i64 {
+        self.world.rng.range(low, high) as i64
+    }
+
+    fn random_index(&mut self, count: usize) -> usize {
+        self.world.rng.range(0, count as u64) as usize
+    }
+
     fn step(&mut self) -> Result<(), SessionViolation> {
         self.world.run_for_ms(STEP_MS as u64)?;
         self.now += STEP_MS;

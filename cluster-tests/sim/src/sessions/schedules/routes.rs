@@ -1,6 +1,6 @@
 //! Stands in for the elections of the groups and for ECMP routers, which select the node for each packet.
 
-use super::run::ScheduleRun;
+use super::ScheduleRun;
 use crate::rng::{Rng, mix};
 use tidegate_dataplane::group::GroupId;
 

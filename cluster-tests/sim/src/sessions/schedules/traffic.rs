@@ -1,8 +1,8 @@
 //! Opens connections, and carries their packets between the hosts and the nodes.
 
 use super::STEP_MS;
+use super::ScheduleRun;
 use super::hosts::{Connection, Kind, Sent};
-use super::run::ScheduleRun;
 use super::timetable::{PROBE_SERVER, Service};
 use crate::sessions::frame::{self, ParsedFrame, RST};
 use crate::sessions::oracle::SessionViolation;
