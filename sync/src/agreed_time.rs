@@ -139,10 +139,6 @@ impl AgreedTime {
                 .adopt(local, KnownTime { unix_ms, is_verified: known.is_verified || has_compared_three });
         }
         if let Some(middle) = middle.filter(|it| !it.conflict()) {
-            // If one of two clocks is wrong, a third is worth the wait.
-            if is_waiting && middle.differ() {
-                return self;
-            }
             let unix_ms = middle.low.midpoint(middle.high);
             return self.adopt(local, KnownTime { unix_ms, is_verified: has_compared_three });
         }
@@ -315,12 +311,12 @@ mod tests {
         assert_eq!(error_after(AgreedTime::Waiting, 0, &[starting(40_000)], false), Some(20_000));
     }
 
+    /// Fails if timed rules stay closed while a node waits for a member that is down.
     #[test]
-    fn starting_node_awaits_a_third_clock_if_two_differ() {
+    fn starting_node_awaits_no_third_clock() {
         for other in [starting(40_000), AgreedTime::Alone.report(clocks(40_000))] {
-            assert_eq!(error_after(AgreedTime::Waiting, 0, &[other], true), None);
+            assert_eq!(error_after(AgreedTime::Waiting, 0, &[other], true), Some(20_000));
         }
-        assert_eq!(error_after(AgreedTime::Waiting, 0, &[starting(400)], true), Some(200));
     }
 
     /// Fails if a node that has agreed on the time follows a wall clock that is set wrongly afterwards.
