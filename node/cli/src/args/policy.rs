@@ -246,9 +246,10 @@ Examples:
     },
     /// Convert a Junos, FortiOS, nftables or iptables configuration to a policy file.
     ///
-    /// The result never permits traffic that the original denies. If a rule cannot be converted exactly, the
-    /// import makes a deny rule match more traffic, and a permit rule match less. The command prints the
-    /// policy to stdout, and a summary of these differences to stderr. Does not need the daemon.
+    /// The result never permits traffic that the original denies, except that 23:59 in a time window means the
+    /// end of the day. If a rule cannot be converted exactly, the import makes a deny rule match more traffic,
+    /// and a permit rule match less. The command prints the policy to stdout, and a summary of these differences
+    /// to stderr. Does not need the daemon.
     ///
     /// The exit code is 0 if the conversion is exact, and 5 if the policy differs from the original. The exit
     /// code is 1 if the resulting policy cannot be applied, and 2 if nothing was imported. A flag that does

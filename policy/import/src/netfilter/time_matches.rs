@@ -112,9 +112,9 @@ fn parse_nft_hour(text: &str) -> Option<u32> {
 /// first value, because nft lists `00:00-23:59` as `!= 23:59-00:00` in most zones.
 fn nft_slot(first_s: u32, last_s: u32) -> Option<(u32, u32)> {
     match (gap_before_midnight(first_s).filter(|_| first_s != last_s), stop_at_end_of_day(first_s, last_s)) {
-        (Some(_), Some(_)) => None,
+        (Some(_), Some(_)) if last_s == 0 => None,
         (Some(_), None) => Some((0, last_s + 1)),
-        (None, end_s) => Some((first_s, end_s.unwrap_or(last_s + 1))),
+        (_, end_s) => Some((first_s, end_s.unwrap_or(last_s + 1))),
     }
 }
 

@@ -381,6 +381,8 @@ fn end_of_day_becomes_midnight() {
     }
     let all_day = import_in(BERLIN, Vendor::Nftables, &nft_hours("!=", "23:59", "00:00"));
     assert_ports(&all_day, "Europe/Berlin", &[("05 23:59:30", OPEN), ("06 00:00", OPEN)]);
+    let last_minute = import_in(BERLIN, Vendor::Nftables, &nft_hours("==", "23:59:00", "23:59:59"));
+    assert_ports(&last_minute, "Europe/Berlin", &[("05 23:58", CLOSED), ("05 23:59:30", OPEN)]);
     let never = import_in(BERLIN, Vendor::Nftables, &nft_hours("==", "23:59", "00:00"));
     assert_ports(&never, "Europe/Berlin", &[("05 12:00", CLOSED), ("06 00:00", CLOSED)]);
 }
