@@ -267,11 +267,11 @@ impl ScheduleRun<'_> {
         let source_port = Some(PortFilter { first_port: FIRST_CLIENT_PORT, last_port: u16::MAX });
         let filter = SessionFilter { source_port, ..SessionFilter::default() };
         let mut states: Vec<[Option<State>; NODES_MAX]> = vec![[None; NODES_MAX]; self.connections.len()];
-        for node in 0..self.site.nodes {
-            for session in self.world.matching_sessions(node, &filter) {
-                if let Some(number) = self.connection_to(flow_tuple(&session.directions[0].tuple).server) {
-                    states[number][node] = Some(session.state);
-                }
+        let sessions_of =
+            |node: usize| self.world.matching_sessions(node, &filter).into_iter().map(move |it| (node, it));
+        for (node, session) in (0..self.site.nodes).flat_map(sessions_of) {
+            if let Some(number) = self.connection_to(flow_tuple(&session.directions[0].tuple).server) {
+                states[number][node] = Some(session.state);
             }
         }
         let now: i64 = self.now;
