@@ -6,7 +6,7 @@ mod steps;
 mod this_node;
 
 use super::local_delivery::LocalDeliveryState;
-use super::verdict::{LOCAL_SENDER_STEP_KIND, UNCERTAIN_STEP_KIND};
+use super::verdict::UNCERTAIN_STEP_KIND;
 use super::{FlowToExplain, address_lists, invalid_addresses};
 use tidegate_api::{ExplainStep, Explanation};
 use tidegate_dataplane::addr::{Addr, Tuple};
@@ -177,7 +177,7 @@ impl FlowTracer<'_> {
         if self.routes.is_local_address(tuple.src) && !is_transit {
             let description = "this node's own address; policy rules do not apply to packets that the node itself \
                         sends";
-            steps.add_step(LOCAL_SENDER_STEP_KIND, format!("{} is {description}", tuple.src));
+            steps.add_step("sender", format!("{} is {description}", tuple.src));
             match self.local_delivery_state.path_to_destination {
                 OwnPacketPath::Ordinary => {}
                 OwnPacketPath::Tunnel => {
