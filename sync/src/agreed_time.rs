@@ -317,6 +317,7 @@ mod tests {
         for other in [starting(40_000), AgreedTime::Alone.report(clocks(40_000))] {
             assert_eq!(error_after(AgreedTime::Waiting, 0, &[other], true), Some(20_000));
         }
+        assert_eq!(error_after(AgreedTime::Waiting, 0, &[starting(400)], true), Some(200));
     }
 
     /// Fails if a node that has agreed on the time follows a wall clock that is set wrongly afterwards.
