@@ -52,6 +52,8 @@ pub struct NewerFormatError(pub Format);
 impl Format {
     /// The format of release 0.1.0.
     pub const FIRST: Format = Format(0);
+    /// The format of the previous release, which is the oldest one that members speak.
+    pub const PREVIOUS: Format = Format(12);
     /// The newest format that this release supports. It can also read all earlier formats.
     pub const NEWEST: Format = Format(13);
     /// The format from which a cluster applies fair share.
