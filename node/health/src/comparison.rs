@@ -129,7 +129,7 @@ impl PeerComparator {
 
     fn record_uplink_ports(&mut self, local: &NodeReadiness) {
         for report in self.reports.values().chain([local]) {
-            let remembered = report.ranking.iter().flat_map(|ranking| &ranking.uplink_ports);
+            let remembered = report.ranking.uplink_ports.iter();
             let names = report.uplinks.iter().map(|uplink| &uplink.port).chain(remembered);
             self.uplink_ports
                 .extend(names.filter(|name| local.ports.iter().any(|it| it.port == **name)).cloned());

@@ -70,7 +70,7 @@ pub enum Condition {
     XdpProgramMissing,
     /// The zones' `services` are not enforced.
     ServicesNotEnforced(String),
-    /// A zone has no `services` key, which only a policy from an earlier release may omit.
+    /// A zone has no `services` key, which only a policy from before 0.11.0 may omit.
     ServicesMissing(String),
     /// A port accepts [router advertisements](../operating/security.md#router-advertisements) only because it used them
     /// before an upgrade.
@@ -138,6 +138,9 @@ pub enum Condition {
     StateDiffers {
         peer: String,
     },
+    /// A member is older than the previous release, or has not been heard since an upgrade from one. The cluster
+    /// [refuses changes](../operating/upgrade.md).
+    ClusterFormatTooOld(String),
     /// The member cannot reach a majority of the voters.
     NoQuorum(String),
     /// Another member is unreachable.
@@ -587,6 +590,13 @@ impl Condition {
                      into a new one, and join it again"
                 ),
                 "rejoin one of them",
+            ),
+            Self::ClusterFormatTooOld(text) => reported(
+                "cluster_format_too_old",
+                Warning,
+                Nothing,
+                text,
+                "upgrade or remove the older members",
             ),
             Self::NoQuorum(text) => {
                 reported("no_quorum", Warning, Nothing, text, "restore the missing voters")

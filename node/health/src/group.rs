@@ -54,8 +54,7 @@ pub struct GroupHealth {
     /// All issues, including those found by comparison with other nodes.
     pub issues: Vec<ReadinessIssue>,
     pub ranking: GroupRanking,
-    /// The ranks of all nodes. Empty if a node runs a release that compares only penalties, because nodes with
-    /// different orders would hand the group back and forth.
+    /// The ranks of all nodes.
     pub ranks: Vec<CandidateRank>,
     /// The peers that report a readiness issue that this node does not have.
     pub less_ready_peers: Vec<(GroupId, u16)>,
@@ -135,7 +134,7 @@ impl GroupHealthTracker {
                 has_accepted_difference: !comparison.accepted_differences.is_empty(),
                 has_silent_gateway: false,
             },
-            ranks: rank_nodes(group, observed, ranking, comparison).unwrap_or_default(),
+            ranks: rank_nodes(group, observed, ranking, comparison),
             less_ready_peers: less_ready.map(|(node, _)| (group.id, *node)).collect(),
             self_detected_issues,
             issues,
@@ -196,15 +195,10 @@ fn rank_nodes(
     observed: &GroupObservations<'_>,
     local: GroupRanking,
     comparison: &ReadinessComparison,
-) -> Option<Vec<CandidateRank>> {
+) -> Vec<CandidateRank> {
     let failing_here: Vec<&str> = observed.services_with(group, ServiceStanding::Failing);
-    let has_older_release: bool = comparison.readiness_by_node.values().any(|it| it.services().is_none());
     let rank = |node: u16, ranking: GroupRanking, shared_failures: usize| {
-        let only_remembered: u8 = if has_older_release {
-            0
-        } else {
-            ranking.remembered_failures.saturating_sub(shared_failures as u8)
-        };
+        let only_remembered: u8 = ranking.remembered_failures.saturating_sub(shared_failures as u8);
         CandidateRank {
             group: group.id,
             node,
@@ -221,15 +215,14 @@ fn rank_nodes(
     let peers = comparison.readiness_by_node.iter().map(|(node, report)| {
         let ranking: Option<&GroupRanking> = report
             .ranking
-            .as_ref()?
             .groups
             .get(&group.id.0)
             .filter(|_| comparison.nodes_with_recent_report.contains(node));
-        let standings = failing_here.iter().filter_map(|name| report.services()?.get(*name));
+        let standings = failing_here.iter().filter_map(|name| report.ranking.services.get(*name));
         let shared_failures: usize = standings.filter(|it| **it == ServiceStanding::FailedEarlier).count();
-        Some(rank(*node, ranking.copied().unwrap_or_default(), shared_failures))
+        rank(*node, ranking.copied().unwrap_or_default(), shared_failures)
     });
-    peers.chain([Some(rank(observed.node_id, local, 0))]).collect()
+    peers.chain([rank(observed.node_id, local, 0)]).collect()
 }
 
 #[cfg(test)]

@@ -258,7 +258,7 @@ impl ReadinessIssue {
         }
     }
 
-    /// `way:ZONE` also covers the rules' tables, because release 0.8.0 has no other name for them.
+    /// `way:ZONE` also covers the rules' tables, because a stored acceptance may use that name for them.
     pub fn is_accepted(&self, accepted_names: &[String]) -> bool {
         self.accept_command_argument().is_some_and(|name| accepted_names.contains(&name))
             || matches!(self, Self::NoRuleRoute { zone, .. } if accepted_names.contains(&format!("way:{zone}")))

@@ -8,7 +8,6 @@ use crate::verdict::fitness;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use tidegate_dataplane::route::{PortId, PortSet};
-use tidegate_sync::format::Format;
 use tidegate_sync::forwarding_advert::ForwardingAdvert;
 use tidegate_sync::groups::ForwardingLoss;
 
@@ -20,13 +19,12 @@ pub struct Peer<'a> {
     pub is_active: bool,
     /// The last report, which is outdated if the peer is reachable only through a third member.
     pub report: Option<&'a NodeReadiness>,
-    /// `None` before the cluster has reached format 8.
+    /// `None` until a heartbeat has carried one.
     pub advert: Option<ForwardingAdvert>,
 }
 
 /// This node among its peers.
 pub struct PeerView<'a> {
-    pub format: Format,
     pub local_id: u16,
     pub local: &'a NodeReadiness,
     /// True if this node is active for a redundancy group.
@@ -125,12 +123,9 @@ impl PeerView<'_> {
             || (0..).map(PortId).zip(&self.local.ports).filter(|(_, port)| !port.carries_traffic);
         let ports_down: PortSet =
             failed_ports().filter(|(_, port)| !port.is_up_but_not_forwarding).map(|(id, _)| id).collect();
-        let ranking =
-            self.local.ranking.as_ref().filter(|_| self.format >= Format::FIRST_WITH_RANKS_IN_ADVERTS);
-        let groups = ranking.iter().flat_map(|it| it.groups.values());
+        let groups = self.local.ranking.groups.values();
         ForwardingAdvert {
-            missing_default_routes: ranking
-                .map_or(0, |_| forwarding_loss(self.local).missing_default_routes as u8),
+            missing_default_routes: forwarding_loss(self.local).missing_default_routes as u8,
             minor_failures: groups
                 .map(|it| it.spare_uplinks_down.saturating_add(it.remembered_failures))
                 .max()
@@ -161,10 +156,7 @@ impl PeerView<'_> {
         {
             return false;
         }
-        // Older releases only count the issues, and both sides must reach the same result.
-        let weight = |node: &NodeReadiness| {
-            (report.ranking.is_some().then(|| forwarding_loss(node)), node.issues.len())
-        };
+        let weight = |node: &NodeReadiness| (forwarding_loss(node), node.issues.len());
         weight(report) < weight(self.local)
             || weight(report) == weight(self.local)
                 && peer.is_active

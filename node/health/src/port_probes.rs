@@ -44,8 +44,6 @@ pub struct PortObservations<'a> {
 #[derive(Default)]
 struct Peer {
     report: PortProbeReport,
-    /// Release 0.9.0 reports only this about its links.
-    working_ports: Vec<String>,
     reported_at: Now,
     /// The time since which its reports have arrived without a gap.
     reporting_since: Now,
@@ -113,7 +111,7 @@ impl PortProbeTracker {
 
     /// Takes the probe results out of the report that `peer` was asked for at `asked_at`.
     pub fn record_report(&mut self, (local, peer): (u16, u16), readiness: &mut NodeReadiness, asked_at: Now) {
-        let report: PortProbeReport = readiness.port_probes.take().unwrap_or_default();
+        let report: PortProbeReport = std::mem::take(&mut readiness.port_probes);
         for (port, ages_ms) in &report.answer_age_ms {
             if let Some((path, age_ms)) = self.paths.get_mut(&(port.clone(), peer)).zip(ages_ms.get(&local)) {
                 path.record_answer(Now(asked_at.0.saturating_sub(*age_ms)), asked_at);
@@ -128,8 +126,6 @@ impl PortProbeTracker {
         if asked_at.ms_since(known.reported_at) > 2 * REPORT_INTERVAL_MS {
             known.reporting_since = asked_at;
         }
-        let working = readiness.ports.iter().filter(|port| port.carries_traffic);
-        known.working_ports = working.map(|port| port.port.clone()).collect();
         (known.report, known.reported_at) = (report, asked_at);
     }
 
@@ -154,7 +150,7 @@ impl PortProbeTracker {
             let identity = self.links.get(port).zip(incarnations.get(id)).map(|(link, incarnation)| {
                 (link.generation, peer.report.links.get(port).map(|it| it.generation), *incarnation)
             });
-            let is_up: bool = identity.is_some() && peer.working_ports.iter().any(|it| it == port);
+            let is_up: bool = identity.is_some() && peer.report.links.contains_key(port);
             if !is_up || path.identity.is_some() && path.identity != identity {
                 (path.down_at, path.own_address_resolved_since) = (now, None);
             }

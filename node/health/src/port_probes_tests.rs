@@ -1,5 +1,4 @@
 use super::*;
-use crate::report::PortReadiness;
 
 const PEER_MAC: Mac = Mac([2; 6]);
 
@@ -16,7 +15,6 @@ struct Pair {
     is_silent: bool,
     is_own_address_silent: bool,
     is_active_frozen: bool,
-    is_active_older: bool,
 }
 
 impl Pair {
@@ -29,10 +27,8 @@ impl Pair {
         for (node, peer) in [(0, 1), (1, 0)] {
             let now = self.clock(node);
             if self.now_ms.is_multiple_of(1_000) && !self.is_active_frozen {
-                let port = PortReadiness { port: "lan".into(), carries_traffic: true, ..Default::default() };
-                let port_probes =
-                    Some(self.trackers[peer].report(self.clock(peer))).filter(|_| !self.is_active_older);
-                let mut report = NodeReadiness { ports: vec![port], port_probes, ..Default::default() };
+                let port_probes = self.trackers[peer].report(self.clock(peer));
+                let mut report = NodeReadiness { port_probes, ..Default::default() };
                 self.trackers[node].record_report((node as u16, peer as u16), &mut report, now);
                 if peer == self.active && !self.is_silent {
                     self.answered_at[node] = Some(now);
@@ -170,14 +166,6 @@ fn filtered_virtual_mac_is_reported_within_five_seconds_of_the_key() {
 fn virtual_mac_that_never_answered_is_a_fault_if_the_own_address_answers() {
     let mut pair = Pair { is_silent: true, virtual_mac: Some(Mac([4; 6])), ..Pair::default() };
     assert_eq!(pair.shown_after(12), WARNING);
-}
-
-#[test]
-fn standby_of_an_older_node_warns_alone() {
-    let mut pair = Pair { is_active_older: true, ..Pair::default() };
-    pair.run_without_warning(70);
-    pair.is_silent = true;
-    assert_eq!(pair.shown_after(12), [None, Some(true)]);
 }
 
 #[test]

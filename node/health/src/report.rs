@@ -9,26 +9,27 @@ use std::net::IpAddr;
 
 /// The readiness report that members exchange to compare their configuration and state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct NodeReadiness {
     pub ports: Vec<PortReadiness>,
     /// The node's best default routes.
     #[serde(rename = "routes")]
     pub default_routes: Vec<ZoneRoute>,
-    /// The node's default routes of any metric, by interface. Release 0.4.0 does not send this.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// The node's default routes of any metric, by interface.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub uplinks: Vec<UplinkRoute>,
-    /// The node's other routes through gateways. Release 0.4.0 does not send this.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    /// The node's other routes through gateways.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub specific_routes: Vec<ZoneRoute>,
     /// True if `specific_routes` is empty because the routing table is too large to compare.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub omits_specific_routes: bool,
-    /// The routes in the tables that rules select for transit traffic, by table. Releases up to 0.7.0 do not send this.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// The routes in the tables that rules select for transit traffic, by table.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub rule_tables: BTreeMap<u32, RuleTable>,
     /// The uplinks' own tables that a rule selects, each with the route that it has while the uplink works. `rule_tables`
-    /// omits those routes, because they follow the probes. Releases up to 0.8.0 do not send this.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// omits those routes, because they follow the probes.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub selected_uplink_tables: BTreeSet<(u32, ZoneRoute)>,
     /// The active policy revision.
     pub policy_revision: Option<u32>,
@@ -39,39 +40,33 @@ pub struct NodeReadiness {
     #[serde(rename = "groups")]
     pub issues_by_group: BTreeMap<u8, Vec<ReadinessIssue>>,
     /// The virtual services that have no program and are not accepted, by group ID. They are separate from the other
-    /// issues, which affect elections and routes. Releases up to 0.7.0 ignore them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// issues, which affect elections and routes.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub unanswered_services: BTreeMap<u8, Vec<ReadinessIssue>>,
-    /// Why the node shares no hosts, by group ID, if its heartbeats cannot say that. Releases up to 0.8.0 do not send this.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// Why the node shares no hosts, by group ID, if its heartbeats cannot say that.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub sharing_faults: BTreeMap<u8, String>,
     /// Names of the differences between nodes that an operator has accepted on the reporting node with `node
     /// accept`.
     #[serde(rename = "accepted")]
     pub accepted_differences: Vec<String>,
-    /// The node's ability to forward. Older releases do not send this.
-    #[serde(default)]
+    /// The node's ability to forward.
     pub fitness: ForwardingFitness,
-    /// Releases up to 0.5.0 do not send this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ranking: Option<Ranking>,
-    /// The node's own addresses. Releases up to 0.6.0 do not send this.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranking: Ranking,
+    /// The node's own addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// Those of its addresses that are on firewall interfaces.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub port_addresses: Vec<IpAddr>,
-    #[serde(default)]
     pub service_ports: tidegate_rules::NodePorts,
-    /// The zones with a session's host to which the node has no route. Releases up to 0.6.0 do not send this.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    /// The zones with a session's host to which the node has no route.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub zones_with_unroutable_hosts: BTreeSet<String>,
-    /// The results of the node's own probes, by uplink and family. Releases up to 0.6.0 do not send this.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// The results of the node's own probes, by uplink and family.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub probe_results: BTreeMap<String, UplinkHealth>,
-    /// Releases up to 0.9.0 do not send this.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub port_probes: Option<PortProbeReport>,
+    pub port_probes: PortProbeReport,
 }
 
 /// A node's ability to forward the traffic that routers send to it, ordered from best to worst.
@@ -102,12 +97,10 @@ pub struct PortReadiness {
     /// True if the interface carries traffic.
     #[serde(rename = "up")]
     pub carries_traffic: bool,
-    /// True if `up` is false although the link is up. Release 0.4.0 does not send this.
-    #[serde(rename = "not_forwarding", default)]
+    /// True if `up` is false although the link is up.
+    #[serde(rename = "not_forwarding")]
     pub is_up_but_not_forwarding: bool,
-    /// The reason why the interface is down, unless `up` or `not_forwarding` is true. Release 0.4.0 does not
-    /// send this.
-    #[serde(default)]
+    /// The reason why the interface is down, unless `up` or `not_forwarding` is true.
     pub down_cause: PortDownCause,
     pub mtu: Option<u32>,
 }
@@ -130,7 +123,6 @@ pub struct UplinkRoute {
     /// The gateways, apart from those of uplinks that are down.
     pub gateway_count: usize,
     /// How many of them belong to uplinks that the node cannot probe. Other nodes may lack these.
-    #[serde(default)]
     pub unprobed_count: usize,
 }
 
@@ -147,9 +139,7 @@ pub struct Ranking {
     pub uplink_ports: BTreeSet<String>,
     /// By group ID.
     pub groups: BTreeMap<u8, GroupRanking>,
-    /// Releases up to 0.6.0 do not send this, and count a remembered failure like a current one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub services: Option<BTreeMap<String, ServiceStanding>>,
+    pub services: BTreeMap<String, ServiceStanding>,
 }
 
 /// A node's own part of its [`CandidateRank`](tidegate_sync::groups::CandidateRank).
@@ -158,7 +148,6 @@ pub struct GroupRanking {
     pub health_penalty: u8,
     pub spare_uplinks_down: u8,
     /// Number of the group's services that failed when the node was last active.
-    #[serde(default)]
     pub remembered_failures: u8,
     pub has_role_fault: bool,
 }
@@ -207,18 +196,14 @@ impl ReadinessComparison {
     pub fn service_on_peers(&self, name: &str) -> impl Iterator<Item = ServiceStanding> {
         self.nodes_with_recent_report
             .iter()
-            .filter_map(move |node| self.readiness_by_node.get(node)?.services()?.get(name).copied())
+            .filter_map(move |node| self.readiness_by_node.get(node)?.ranking.services.get(name).copied())
     }
 }
 
 impl NodeReadiness {
-    pub(crate) fn services(&self) -> Option<&BTreeMap<String, ServiceStanding>> {
-        self.ranking.as_ref()?.services.as_ref()
-    }
-
     pub(crate) fn is_spare_uplink(&self, port: &str) -> bool {
         let carries_traffic = |name: &str| self.ports.iter().any(|it| it.port == name && it.carries_traffic);
-        self.ranking.as_ref().is_some_and(|it| is_spare_uplink(port, &it.uplink_ports, carries_traffic))
+        is_spare_uplink(port, &self.ranking.uplink_ports, carries_traffic)
     }
 }
 

@@ -52,9 +52,7 @@ pub fn missing_default_routes(node: &NodeReadiness, other: &NodeReadiness) -> Ve
         .filter(|route| !has_route_via_zone(&route.prefix, &route.zone))
         .map(no_route_issue)
         .collect();
-    // Release 0.4.0 reports only its best routes, so its uplinks are unknown.
-    let are_uplinks_known: bool = !node.uplinks.is_empty() || node.default_routes.is_empty();
-    for uplink in other.uplinks.iter().filter(|it| are_uplinks_known && it.required_count() > 0) {
+    for uplink in other.uplinks.iter().filter(|it| it.required_count() > 0) {
         let Some(zone) = zone_of(node, &uplink.port) else { continue };
         let is_matched: bool = node.uplinks.iter().any(|own| {
             own.prefix == uplink.prefix

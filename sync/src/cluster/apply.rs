@@ -210,8 +210,7 @@ impl ClusterState {
     ) -> Result<(), ProposalRefusal> {
         let is_supported_by = |id| supported.get(id).is_some_and(|newest| *newest >= format);
         if !self.members.keys().all(is_supported_by) {
-            // Members running older releases may have to decode this refusal, so use a variant that they
-            // know.
+            // The outcome is part of the stored state, so its variant must be one that every member knows.
             return Err(ProposalRefusal::MembershipChanged { next_free_node_id: self.next_free_node_id });
         }
         if self.format < Format(3) && format >= Format(3) {

@@ -113,16 +113,15 @@ pub enum Command {
         newest_format_by_member: BTreeMap<NodeId, Format>,
     },
     /// Records the remaining commit-confirm time, so that a member that restarts resumes the timer from
-    /// there. Since format 1.
+    /// there.
     RecordConfirmTimeLeft { revision: u32, left_ms: u64 },
     /// Reports that a node has stopped allocating from the NAT port blocks reserved for other nodes, and
-    /// transfers those blocks. Since format 3.
+    /// transfers those blocks.
     ReleasePortBlocks {
         /// The node that releases the blocks.
         node: NodeId,
     },
-    /// Switches to a new CA, which every member must already have, and revokes all join tokens. Since format
-    /// 5.
+    /// Switches to a new CA, which every member must already have, and revokes all join tokens.
     ChangeCa {
         /// SHA-256 of the new CA's certificate.
         ca_sha256: [u8; 32],
@@ -130,14 +129,14 @@ pub enum Command {
         members_with_ca: BTreeSet<NodeId>,
     },
     /// Records that these members have certificates from the new CA, or that their time to obtain one has run
-    /// out. Since format 5.
+    /// out.
     MarkCaRotationDone { nodes: BTreeSet<NodeId> },
-    /// Changes address lists and blocked addresses atomically. Since format 6.
+    /// Changes address lists and blocked addresses atomically.
     ChangeLists {
         /// The changes, applied in order.
         changes: Vec<ListChange>,
     },
-    /// Like `ApplyPolicy`, with the operator's comment for the history. Since format 8.
+    /// Like `ApplyPolicy`, with the operator's comment for the history.
     ApplyCommentedPolicy {
         base_revision: u32,
         text: Arc<str>,
@@ -159,22 +158,22 @@ impl Command {
         }
     }
 
-    /// Returns the oldest cluster format that supports this command. The command must not enter the log
-    /// before the cluster has committed that format. `RaiseFormat` counts as the first command of its new
-    /// format.
+    /// Returns the format that the cluster must have reached before a member proposes this command.
+    ///
+    /// A change needs at least [`Format::PREVIOUS`], because an older member might not understand it. Membership and
+    /// upkeep need no format: they are the way out of an old one, and only concern state that the cluster already has.
     pub fn min_format(&self) -> Format {
+        let is_upkeep = |change: &ListChange| {
+            matches!(change, ListChange::SetResolvedAddresses { .. } | ListChange::ForgetRetiredAddresses(_))
+        };
         match self {
-            Command::RaiseFormat { format, .. } => *format,
-            Command::RecordConfirmTimeLeft { .. } => Format(1),
-            Command::ReleasePortBlocks { .. } => Format(3),
-            Command::ApplyCommentedPolicy { .. } => Format::FIRST_WITH_REVISION_COMMENTS,
-            Command::ChangeCa { .. } | Command::MarkCaRotationDone { .. } => Format(5),
-            Command::ChangeLists { changes } => {
-                match changes.iter().any(|it| matches!(it, ListChange::ForgetRetiredAddresses(_))) {
-                    true => Format(7),
-                    false => Format(6),
-                }
-            }
+            Command::ChangeLists { changes } if changes.iter().all(is_upkeep) => Format::FIRST,
+            Command::ApplyPolicy { .. }
+            | Command::ApplyCommentedPolicy { .. }
+            | Command::RollbackPolicy { .. }
+            | Command::RecordConfirmTimeLeft { .. }
+            | Command::ChangeLists { .. }
+            | Command::ChangeCa { .. } => Format::PREVIOUS,
             Command::CreateToken { .. }
             | Command::RevokeToken { .. }
             | Command::RedeemToken { .. }
@@ -182,11 +181,12 @@ impl Command {
             | Command::SetVoters { .. }
             | Command::SetMemberAddresses { .. }
             | Command::RecordCertificate { .. }
-            | Command::ApplyPolicy { .. }
+            | Command::MarkCaRotationDone { .. }
             | Command::ConfirmPolicy { .. }
-            | Command::RollbackPolicy { .. }
             | Command::ExpirePolicy { .. }
-            | Command::SetAgeing { .. } => Format::FIRST,
+            | Command::SetAgeing { .. }
+            | Command::ReleasePortBlocks { .. }
+            | Command::RaiseFormat { .. } => Format::FIRST,
         }
     }
 }
@@ -196,8 +196,7 @@ impl Command {
 pub struct ConfirmTimeout {
     /// Remaining time, in milliseconds.
     pub remaining_ms: u64,
-    /// The deadline as Unix time in milliseconds. Only members running release 0.1.0 use it: they roll back
-    /// at this time by their own wall clock, or after [`ConfirmTimeout::remaining_ms`] if that is sooner.
+    /// Unused, but part of the stored encoding.
     pub deadline_unix_ms: u64,
 }
 

@@ -131,7 +131,7 @@ mod tests {
 
     proptest! {
         /// Fails if an entry is lost or reappears at a page boundary, if a change is visible in an earlier
-        /// clone, or if the serialized bytes differ from those of earlier releases.
+        /// clone, or if the serialized bytes differ from those of a plain queue, which stores hold.
         #[test]
         fn history_behaves_like_plain_queue(
             steps in prop::collection::vec((0..3_u8, 0..3 * ENTRIES_PER_PAGE), 1..24),

@@ -13,7 +13,7 @@ use tidegate_rules::TEMPORARY_LIST_PREFIX;
 
 /// Maximum number of prefixes in all lists combined.
 pub const TOTAL_LIST_PREFIXES_MAX: usize = 1_048_576;
-/// The same limit before [`Format::FIRST_WITH_LARGE_LISTS`].
+/// The same limit in stored entries before format 9.
 const OLDER_TOTAL_PREFIXES_MAX: usize = 262_144;
 /// Maximum number of prefixes in one list, which must fit into one Raft log entry.
 pub const LIST_PREFIXES_MAX: usize = 400_000;
@@ -94,7 +94,7 @@ pub enum ListChange {
     Block(u64, Block),
     /// Removes the block with the given ID. This also works if the block itself arrives later.
     Unblock(u64),
-    /// Discards these [retired addresses](RetiredAddresses), which no session uses any more. Since format 7.
+    /// Discards these [retired addresses](RetiredAddresses), which no session uses any more.
     ForgetRetiredAddresses(Vec<IpAddr>),
 }
 
@@ -126,7 +126,7 @@ impl OperatorChangeIndices {
 /// The error for a change that would exceed a limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum ListLimitError {
-    /// The change would exceed the total number of prefixes before [`Format::FIRST_WITH_LARGE_LISTS`].
+    /// A stored entry before format 9 would exceed the total number of prefixes.
     #[error(
         "all lists together hold at most {OLDER_TOTAL_PREFIXES_MAX} prefixes: join neighbouring ones, or empty a list"
     )]
@@ -142,24 +142,25 @@ pub enum ListLimitError {
     )]
     #[serde(rename = "Blocks")]
     TooManyBlockedPrefixes,
-    /// The change would exceed [`TOTAL_LIST_PREFIXES_MAX`]. Since format 9.
+    /// The change would exceed [`TOTAL_LIST_PREFIXES_MAX`].
     #[error(
         "the address lists can hold {TOTAL_LIST_PREFIXES_MAX} prefixes in total; shorten or empty a list"
     )]
     TooManyPrefixes,
-    /// The change would exceed [`LIST_PREFIXES_MAX`]. Since format 9.
+    /// The change would exceed [`LIST_PREFIXES_MAX`].
     #[error("one address list can hold {LIST_PREFIXES_MAX} prefixes; split the entries between two lists")]
     ListTooLarge,
 }
 
-/// Returns the maximum number of prefixes in all lists of a cluster that uses `format`.
-pub fn total_prefixes_max(format: Format) -> usize {
-    if format < Format::FIRST_WITH_LARGE_LISTS { OLDER_TOTAL_PREFIXES_MAX } else { TOTAL_LIST_PREFIXES_MAX }
+/// Returns the maximum number of prefixes in all lists. Members replay a stored entry with the limit of its `format`, so
+/// that they all reach the same state.
+fn total_prefixes_max(format: Format) -> usize {
+    if format < Format(9) { OLDER_TOTAL_PREFIXES_MAX } else { TOTAL_LIST_PREFIXES_MAX }
 }
 
 /// Like [`total_prefixes_max`], but including the temporary lists of a restore.
-pub fn prefixes_with_copies_max(format: Format) -> usize {
-    total_prefixes_max(format) * if format < Format::FIRST_WITH_ROOM_FOR_COPIES { 1 } else { 2 }
+fn prefixes_with_copies_max(format: Format) -> usize {
+    total_prefixes_max(format) * if format < Format(10) { 1 } else { 2 }
 }
 
 /// All address lists and blocked prefixes. Cheap to clone.
@@ -286,9 +287,7 @@ impl AddressLists {
         let is_over_total: bool = sum(|list| list.prefixes.len()) > prefixes_with_copies_max(format)
             || permanent.map(|(_, list)| list.prefixes.len()).sum::<usize>() > total_prefixes_max(format);
         match () {
-            () if is_over_total && format < Format::FIRST_WITH_LARGE_LISTS => {
-                Err(ListLimitError::TooManyPrefixesForFormat)
-            }
+            () if is_over_total && format < Format(9) => Err(ListLimitError::TooManyPrefixesForFormat),
             () if is_over_total => Err(ListLimitError::TooManyPrefixes),
             () if next.lists.values().any(|list| list.prefixes.len() > LIST_PREFIXES_MAX) => {
                 Err(ListLimitError::ListTooLarge)
@@ -445,7 +444,7 @@ mod tests {
         }
     }
 
-    /// Fails if the lists can grow without limit, or beyond what a member of release 0.6.0 accepts.
+    /// Fails if the lists can grow without limit, or if a stored entry is replayed with other limits than it was committed with.
     #[test]
     fn limits_follow_the_format() {
         let fill = |sizes: &[u32], format| {

@@ -25,7 +25,7 @@ impl BlockOwner {
     }
 }
 
-/// The owner of every NAT port block. Empty before cluster format 3, which introduces NAT.
+/// The owner of every NAT port block.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NatPortAssignments {
     blocks: BTreeMap<u8, BlockOwner>,

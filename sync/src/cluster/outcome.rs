@@ -102,10 +102,10 @@ pub enum ProposalRefusal {
     #[error("node {0} is the last that forwards and can admit others; let another node join first")]
     LastNode(NodeId),
     /// The cluster already has the maximum number of firewall nodes. Each node needs a peer slot in the
-    /// dataplane of every other node. Since format 1.
+    /// dataplane of every other node.
     #[error("the cluster has {0} nodes already, which is the most: remove one first")]
     TooManyNodes(u64),
-    /// An address list change would exceed a limit. Since format 6.
+    /// An address list change would exceed a limit.
     #[error(transparent)]
     AddressListsFull(ListLimitError),
 }

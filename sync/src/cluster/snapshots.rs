@@ -166,10 +166,16 @@ fn snapshot_of_replicated_state() {
             at_unix_ms: 1_000,
             command,
         };
-        snapshot.add_bytes(
-            format!("entry {name}"),
-            &proposal.command.min_format().prepend_header(encode(&proposal)),
-        );
+        // Each entry is recorded in the first format in which a store can hold it.
+        let format = match proposal.command {
+            Command::RaiseFormat { format, .. } => format,
+            Command::RecordConfirmTimeLeft { .. } => Format(1),
+            Command::ReleasePortBlocks { .. } => Format(3),
+            Command::ChangeCa { .. } | Command::MarkCaRotationDone { .. } => Format(5),
+            Command::ChangeLists { .. } => Format(6),
+            _ => Format::FIRST,
+        };
+        snapshot.add_bytes(format!("entry {name}"), &format.prepend_header(encode(&proposal)));
         state.apply_proposal(index.into(), &proposal);
     }
     state.removed_members.insert(NodeId(9), "ninth".into());

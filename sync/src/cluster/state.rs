@@ -317,7 +317,7 @@ impl ClusterState {
             let lists: &AddressLists = &self.address_lists;
             body.extend(codec::encode(&(&lists.retired_addresses, lists.change_indices)));
         }
-        if self.format >= Format::FIRST_WITH_REVISION_COMMENTS {
+        if self.format >= Format(8) {
             body.extend(codec::encode(&self.policy.comments()));
         }
         self.format.prepend_header(body)
@@ -351,7 +351,7 @@ impl ClusterState {
             true => codec::decode_with_remainder::<(RetiredAddresses, OperatorChangeIndices), LIMIT>(rest)?,
             false => (Default::default(), rest),
         };
-        let (comments, rest) = match format >= Format::FIRST_WITH_REVISION_COMMENTS {
+        let (comments, rest) = match format >= Format(8) {
             true => codec::decode_with_remainder::<Vec<(u32, String)>, LIMIT>(rest)?,
             false => (Vec::new(), rest),
         };

@@ -52,10 +52,13 @@ pub(super) fn placeholder_conf_change() -> ConfChangeV2 {
     ConfChangeV2 { changes: vec![placeholder], ..ConfChangeV2::default() }
 }
 
-/// Encodes a proposal in the cluster format `cluster_format`, or in the command's minimum format if that is
-/// newer.
+/// Encodes a proposal in the cluster's format. `RaiseFormat` is the first entry of its new format.
 pub(super) fn encode_proposal(proposal: &Proposal, cluster_format: Format) -> Vec<u8> {
-    cluster_format.max(proposal.command.min_format()).prepend_header(codec::encode(proposal))
+    let format = match proposal.command {
+        Command::RaiseFormat { format, .. } => format.max(cluster_format),
+        _ => cluster_format,
+    };
+    format.prepend_header(codec::encode(proposal))
 }
 
 fn decode_proposal(bytes: &[u8]) -> Result<Proposal, EntryError> {

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// Every member has left this term, so it answers such a heartbeat with its position, and does not follow the sender.
 const QUERY_TERM: u64 = 1;
 
-/// The end of the sender's applied log. These fields follow those of a Raft message, and older releases skip them.
+/// The end of the sender's applied log. These fields follow those of a Raft message.
 #[derive(prost::Message)]
 struct AppliedPosition {
     #[prost(uint64, tag = "100")]
@@ -28,10 +28,10 @@ struct AppliedPosition {
     /// Empty before the cluster's first proposal.
     #[prost(bytes = "vec", tag = "102")]
     last_request_id: Vec<u8>,
-    /// True if the sender has not applied the last proposal of the recipient's heartbeats. Release 0.9.0 omits this.
+    /// True if the sender has not applied the last proposal of the recipient's heartbeats.
     #[prost(bool, tag = "103")]
     lacks_recipients_request: bool,
-    /// The entries after `index` may be committed too. Release 0.9.0 omits this.
+    /// The entries after `index` may be committed too.
     #[prost(uint64, tag = "104")]
     last_log_index: u64,
 }

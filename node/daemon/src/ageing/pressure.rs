@@ -10,7 +10,6 @@ use tidegate_health::report::ReadinessComparison;
 use tidegate_rules::SessionLimitSettings;
 use tidegate_sync::ageing::occupancy::TableUsage;
 use tidegate_sync::cluster::{ClusterState, Role};
-use tidegate_sync::format::Format;
 use tidegate_sync::groups::penalty;
 
 pub(super) fn table_pressure(
@@ -38,13 +37,7 @@ pub(super) fn table_pressure(
             &peer_tables,
             limits.effective_reserve_percent(is_clustered),
         ),
-        is_cluster_too_old_for_fair_share: is_too_old_for_fair_share(cluster_state.map(|state| state.format)),
     }
-}
-
-/// `cluster_format` is `None` on a standalone node.
-fn is_too_old_for_fair_share(cluster_format: Option<Format>) -> bool {
-    cluster_format.is_some_and(|format| format < Format::FIRST_WITH_FAIR_SHARE)
 }
 
 /// Returns true if the peer advertises that it is drained. A cluster without redundancy groups has no
@@ -119,11 +112,5 @@ mod tests {
             ..ReadinessComparison::default()
         };
         assert_eq!([2, 3, 4].map(|peer| is_peer_drained(peer, &election, &readiness)), [false, true, true]);
-    }
-
-    #[test]
-    fn fair_share_needs_format_7_only_in_cluster() {
-        let formats = [None, Some(Format(6)), Some(Format(7))];
-        assert_eq!(formats.map(is_too_old_for_fair_share), [false, true, false]);
     }
 }

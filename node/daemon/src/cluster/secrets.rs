@@ -2,10 +2,8 @@
 //! read them.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_policy::secrets::{encrypt_secrets, unseal};
-use tidegate_sync::cluster::Command;
 use tidegate_sync_net::cluster::{LocalClusterMember, SecretSealer};
 
 /// Returns the policy text with its secrets encrypted for the Raft log.
@@ -13,12 +11,11 @@ pub(crate) fn encrypt_policy_secrets_with_key(sealer: &SecretSealer, text: &Arc<
     reuse_text_if_unchanged(encrypt_secrets(text, |hash| sealer.seal(hash)), text)
 }
 
-/// Encrypts the policy's secrets for a running cluster. Returns the text unchanged if there is no key, or if
-/// the cluster format is too old, because older releases could not decrypt it.
-pub(crate) fn encrypt_policy_secrets_if_supported(cluster: &LocalClusterMember, text: Arc<str>) -> Arc<str> {
-    let min_format = Command::ChangeCa { ca_sha256: [0; 32], members_with_ca: BTreeSet::new() }.min_format();
-    let sealer = cluster.secret_sealer().filter(|_| cluster.subscribe_state().borrow().format >= min_format);
-    sealer.map_or_else(|| text.clone(), |sealer| encrypt_policy_secrets_with_key(&sealer, &text))
+/// Encrypts the policy's secrets for a running cluster. Returns the text unchanged if there is no key.
+pub(crate) fn encrypt_policy_secrets(cluster: &LocalClusterMember, text: Arc<str>) -> Arc<str> {
+    cluster
+        .secret_sealer()
+        .map_or_else(|| text.clone(), |sealer| encrypt_policy_secrets_with_key(&sealer, &text))
 }
 
 /// Returns a committed policy text with its secrets decrypted. Returns the text unchanged if this member has

@@ -22,9 +22,7 @@ use tidegate_api::{
     BlockInfo, BlockList, BlockRequest, EmptyBody, Operator, RestoreBlocksRequest, UNRESERVED_BLOCKS_MAX,
     UnblockRequest, validate_block,
 };
-use tidegate_sync::cluster::Command;
 use tidegate_sync::cluster::lists::{BLOCKED_PREFIXES_MAX, Block, ListChange};
-use tidegate_sync::format::Format;
 use tidegate_sync_net::blocking::run_blocking;
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::unix_ms;
@@ -284,21 +282,13 @@ pub(super) async fn remove_block(
 /// member. The local change stays active even if it cannot be saved or committed.
 async fn apply_block_changes(node: &Node, changes: Vec<ListChange>, by: &str) -> ApiResult<BlockList> {
     let cluster: Option<LocalClusterMember> = node.core.membership.cluster();
-    let needed: Format = Command::ChangeLists { changes: Vec::new() }.min_format();
-    let format: Format = cluster.as_ref().map_or(needed, |it| it.subscribe_state().borrow().format);
-    // Below the required format, any block exists on this node only, and can always be removed.
-    if format < needed && changes.iter().any(|it| matches!(it, ListChange::Block(..))) {
-        return Err(ApiError::refused(format!(
-            "blocking an address needs cluster format version {needed}, but the cluster still uses version \
-             {format}\n  \
-             help: upgrade all members; until then, deny the address with a [[rule]]"
-        )));
+    if let Some(cluster) = &cluster {
+        cluster.check_format_permits_changes().await?;
     }
     run_blocking(|| node.core.address_lists.store_block_changes(&changes))?;
     let mut response: BlockList = BlockList { changed: Some(true), ..BlockList::default() };
     let distribution = async {
         match &cluster {
-            Some(_) if format < needed => {}
             Some(cluster) => {
                 let (unanswered_nodes, committed) = tokio::join!(
                     deliver_block_changes(node, changes.clone()),

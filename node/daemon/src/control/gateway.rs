@@ -16,7 +16,6 @@ use tidegate_api::request::{self, ApiRequest, CallableBy, MemberCaller, NoParams
 use tidegate_api::{
     GatewayClearRequest, GatewayClearResponse, GatewaySessions, GatewayStatus, UnansweredNode,
 };
-use tidegate_sync::format::Format;
 
 /// Time that the other nodes get to show that they are reachable after `gateway clear`.
 const REACHABILITY_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -135,22 +134,13 @@ pub(super) async fn clear(
     }
 }
 
-/// Returns true if all members can replicate the reset of a WireGuard peer's handshake timestamp.
-fn supports_timestamp_reset(node: &Node) -> bool {
-    node.core.membership.cluster().is_none_or(|cluster| {
-        cluster.subscribe_state().borrow().format >= Format::FIRST_WITH_WIREGUARD_TIMESTAMP_RESET
-    })
-}
-
 /// Clears gateway sessions on this node, without forwarding the request.
 pub(super) async fn clear_local_gateway_sessions(
     node: Arc<Node>,
     request: GatewayClearRequest,
 ) -> ApiResult<GatewayClearResponse> {
     let cleared = node.gateway.log_out_clients(&request);
-    if let Some(peer_name) = &request.wireguard_peer
-        && supports_timestamp_reset(&node)
-    {
+    if let Some(peer_name) = &request.wireguard_peer {
         node.gateway.reset_wireguard_timestamp(peer_name);
     }
     let (federations, cause) = (cleared.ended_federations, request.requested_by.unwrap_or_default());

@@ -2,7 +2,6 @@
 
 use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
-use crate::cluster::confirmation::members_behind;
 use crate::member_client::{MemberRequestError, RemoteMember};
 use crate::node::Node;
 use crate::redundancy::ElectionSnapshot;
@@ -23,53 +22,34 @@ const REQUEST_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Sends block changes that this node has stored to all other forwarding nodes. Returns the nodes, including this
 /// one, that have not confirmed that they enforce the changes.
 pub(super) async fn deliver_block_changes(node: &Node, changes: Vec<ListChange>) -> Vec<UnansweredNode> {
-    let failures = request_confirmations(node, request::StoreBlocks, &changes).await;
-    failures.into_iter().map(|(unanswered, _)| unanswered).collect()
+    request_confirmations(node, request::StoreBlocks, &changes).await
 }
 
 /// Returns the forwarding nodes, including this one, that have not confirmed that they enforce the current lists.
 pub(super) async fn confirm_list_edit(node: &Node) -> Vec<UnansweredNode> {
     let cluster: Option<LocalClusterMember> = node.core.membership.cluster();
     node.core.address_lists.reconcile_with_cluster(cluster.as_ref());
-    // From format 7, later entries such as DNS refreshes need not have arrived.
+    // Later entries such as DNS refreshes need not have arrived.
     let log_index: u64 = cluster.as_ref().map_or(0, |cluster| {
         let state = cluster.subscribe_state().borrow().clone();
         Some(state.address_lists.change_indices.last_edit).filter(|it| *it > 0).unwrap_or(state.applied_index)
     });
-    let mut failures = request_confirmations(node, request::AwaitLists, &AwaitListsQuery { log_index }).await;
-    // Release 0.4.0 does not have the endpoint, but reports its position in the Raft log.
-    if let Some(cluster) = &cluster
-        && failures.iter().any(|(_, is_unsupported)| *is_unsupported)
-    {
-        let behind: Vec<UnansweredNode> = members_behind(cluster).await;
-        failures.retain_mut(|(unanswered, is_unsupported)| {
-            let report: Option<&UnansweredNode> = behind.iter().find(|it| it.node_id == unanswered.node_id);
-            report.inspect(|it| unanswered.reason.clone_from(&it.reason)).is_some() || !*is_unsupported
-        });
-    }
-    failures.into_iter().map(|(unanswered, _)| unanswered).collect()
+    request_confirmations(node, request::AwaitLists, &AwaitListsQuery { log_index }).await
 }
 
-/// Waits for the local workers, and sends `request` to all other forwarding nodes. Returns the nodes that failed,
-/// each with a flag that is true if its release does not have the endpoint.
-async fn request_confirmations<Q>(
-    node: &Node,
-    endpoint: Q,
-    request: &Q::Request,
-) -> Vec<(UnansweredNode, bool)>
+/// Waits for the local workers, and sends `request` to all other forwarding nodes. Returns the nodes that failed.
+async fn request_confirmations<Q>(node: &Node, endpoint: Q, request: &Q::Request) -> Vec<UnansweredNode>
 where
     Q: CallableBy<MemberCaller> + ApiRequest<Response = EmptyBody>,
 {
     let members: Vec<RemoteMember> = node.other_forwarding_nodes();
     let requests = members.iter().map(|member| request_with_retries(node, member, endpoint, request));
     let (local, remote) = tokio::join!(wait_for_local_workers(node), join_all(requests));
-    let local =
-        local.err().map(|reason| (UnansweredNode { node: node.name(), node_id: node.id(), reason }, false));
-    let remote = members.iter().zip(remote).filter_map(|(member, error)| {
-        let error: MemberRequestError = error?;
-        let is_unsupported: bool = matches!(error, MemberRequestError::NotFound);
-        Some((member.to_unanswered_node(error.into_message()), is_unsupported))
-    });
+    let local = local.err().map(|reason| UnansweredNode { node: node.name(), node_id: node.id(), reason });
+    let remote = members
+        .iter()
+        .zip(remote)
+        .filter_map(|(member, error)| Some(member.to_unanswered_node(error?.into_message())));
     local.into_iter().chain(remote).collect()
 }
 

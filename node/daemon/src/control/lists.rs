@@ -22,13 +22,10 @@ use tidegate_util::unix_ms;
 impl From<ListError> for ApiError {
     fn from(error: ListError) -> ApiError {
         match error {
-            ListError::LimitExceeded(ListLimitError::TooManyPrefixesForFormat) => ApiError::usage(format!(
-                "{}\n  help: the lists hold more once all members run release 0.7.0",
-                tidegate_sync::cluster::stored_text_for_display(&error.to_string())
-            )),
             ListError::LimitExceeded(_) => {
                 ApiError::usage(tidegate_sync::cluster::stored_text_for_display(&error.to_string()))
             }
+            ListError::FormatTooOld(reason) => ApiError::refused(reason),
             ListError::NoQuorum(reason) => ApiError::unreachable(reason),
             ListError::Refused(reason) => {
                 ApiError::conflict(tidegate_sync::cluster::stored_text_for_display(&reason))

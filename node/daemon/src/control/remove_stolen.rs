@@ -5,7 +5,6 @@ use super::cluster::{
     PROPOSAL_TIMEOUT, remaining_members_behind, require_cluster, require_proposal_accepted,
 };
 use super::http::error::{ApiError, ApiResult};
-use super::policy::apply::members_not_supporting_format;
 use crate::node::Node;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -125,17 +124,7 @@ pub(super) async fn remove(
              help: check the name, or run the command on another node that you still control"
         )));
     }
-    let needed = Command::ChangeCa { ca_sha256: [0; 32], members_with_ca: BTreeSet::new() }.min_format();
-    if state.format < needed {
-        let older = members_not_supporting_format(&cluster, needed).join(", ");
-        return Err(ApiError::refused(format!(
-            "replacing the cluster CA needs cluster format version {needed}, but the cluster still uses \
-             version {}; nothing was changed\n  \
-             these members run an older or unknown release: {older}\n  \
-             help: upgrade or remove these members, then try again in a moment",
-            state.format
-        )));
-    }
+    cluster.check_format_permits_changes().await?;
     let stolen_id = NodeId(stolen.node_id);
     // A witness never has the CA key. A member that was already removed is assumed to have had it.
     let needs_new_ca = state.members.get(&stolen_id).is_none_or(|member| member.role == Role::Node);

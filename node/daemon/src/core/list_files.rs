@@ -1,7 +1,6 @@
 //! The files that hold a node's local address lists and blocks.
 //!
-//! `lists.json` has both. While only the blocks change beside large lists, `blocks.json` has the newer blocks. Releases up
-//! to 0.7.0 ignore that file, so a clean stop merges it.
+//! `lists.json` has both. While only the blocks change beside large lists, `blocks.json` has the newer blocks.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -74,14 +73,6 @@ impl ListFiles {
         Ok(())
     }
 
-    pub(super) fn merge(&mut self, state: &AddressLists) -> Result<(), String> {
-        if self.directory.join(BLOCKS_FILE).exists() {
-            self.save_in_one_file(state)
-        } else {
-            self.catch_up(state)
-        }
-    }
-
     fn save_in_one_file(&mut self, state: &AddressLists) -> Result<(), String> {
         self.saved_lists.clear();
         self.lists_sha256 = write(&self.directory.join(LISTS_FILE), state)?;
@@ -122,11 +113,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn block_changes_spare_large_lists_and_survive_a_crash_and_a_downgrade() {
+    fn block_changes_spare_large_lists_and_survive_a_crash() {
         let directory = crate::fake::create_temp_dir("lists");
         let lists_file = directory.path().join(LISTS_FILE);
         let open = || ListFiles::open(directory.path()).unwrap();
-        let seen_by_older_release = || read::<AddressLists>(&lists_file).unwrap().unwrap().0;
+        let in_lists_file = || read::<AddressLists>(&lists_file).unwrap().unwrap().0;
         let list =
             Arc::new(ListEntries { prefixes: vec![Default::default(); 5_000], hosts: BTreeMap::new() });
         let version = |id| AddressLists {
@@ -136,11 +127,8 @@ mod tests {
         };
         let (mut files, _) = open();
         (1..=2).for_each(|id| files.save(&version(id)).unwrap());
-        assert!(seen_by_older_release() == version(1) && open().1 == version(2));
-        files.merge(&version(2)).unwrap();
-        assert!(seen_by_older_release() == version(2));
-        files.save(&version(3)).unwrap();
+        assert!(in_lists_file() == version(1) && open().1 == version(2));
         write(&lists_file, &version(4)).unwrap();
-        assert!(open().1 == version(4), "a leftover file must not undo the older release's changes");
+        assert!(open().1 == version(4), "a leftover file must not undo newer changes");
     }
 }

@@ -33,6 +33,8 @@ pub(crate) enum ListError {
     #[error("{0}")]
     NoQuorum(String),
     #[error("{0}")]
+    FormatTooOld(String),
+    #[error("{0}")]
     Refused(String),
 }
 
@@ -176,24 +178,10 @@ impl AddressListStore {
 
     /// Saves the local state if it has changed. After `timeout`, a write that has begun continues in the background.
     pub(crate) async fn save(&self, timeout: Duration) -> Result<(), SaveError> {
-        self.write_local_lists(timeout, ListFiles::catch_up).await
-    }
-
-    pub(crate) async fn merge_files_at_shutdown(&self, timeout: Duration) {
-        if let Err(error) = self.write_local_lists(timeout, ListFiles::merge).await {
-            tracing::warn!("a restart or a downgrade may lose the latest changes to the blocks: {error}");
-        }
-    }
-
-    async fn write_local_lists(
-        &self,
-        timeout: Duration,
-        write: fn(&mut ListFiles, &AddressLists) -> Result<(), String>,
-    ) -> Result<(), SaveError> {
         let written = async {
             let mut files = self.files.clone().lock_owned().await;
             let lists: AddressLists = lock(&self.state).local_lists.clone();
-            spawn_blocking(move || write(&mut files, &lists)).await.unwrap_or_else(|e| Err(e.to_string()))
+            spawn_blocking(move || files.catch_up(&lists)).await.unwrap_or_else(|e| Err(e.to_string()))
         };
         match tokio::time::timeout(timeout, written).await {
             Ok(result) => result.map_err(SaveError::Failed),

@@ -125,17 +125,13 @@ pub(super) fn check_flood_aged_out(before: &ClusterSnapshot, result: &FloodResul
     };
     let min_aged_out: u64 =
         (before.forwarding_nodes().map(watermark_gap_sessions).min().unwrap_or(0) / 2).max(1);
-    match aged_out {
-        Some(count) if count < min_aged_out => Err(format!(
+    match aged_out.unwrap_or(0) {
+        count if count < min_aged_out => Err(format!(
             "only {count} sessions aged out early; the drill needs at least {min_aged_out} to pass"
         )),
-        Some(count) => Ok(format!(
+        count => Ok(format!(
             "{count} sessions aged out early, and the session table was below the low watermark after \
              {took_ms} ms"
-        )),
-        None => Ok(format!(
-            "the session table was below the low watermark after {took_ms} ms. A node runs an older \
-             release, so the aged-out sessions were not counted"
         )),
     }
 }

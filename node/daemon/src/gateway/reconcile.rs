@@ -5,9 +5,7 @@ use super::certificates::{CertificateGroups, parse_pem_certificates};
 use super::ports::GatewayPorts;
 use super::report::log_unknown_wireguard_peers;
 use super::routes::tunnel_routes;
-use super::secret::{
-    KEY_FILE_BYTES_MAX, cluster_id_for_secret, derive_shared_gateway_secret, read_private_file,
-};
+use super::secret::{KEY_FILE_BYTES_MAX, derive_shared_gateway_secret, read_private_file};
 use super::{ActiveSettings, Gateway, endpoints, node_access, peers, radius, replication, unreachable};
 use crate::core::NodeCore;
 use crate::core::journal::JournalEvent;
@@ -86,8 +84,7 @@ async fn run_reconciler(core: &NodeCore, gateway: &Arc<Gateway>, redundancy: &Re
         core.kernel_mirror.set_tunnel_routes(
             policy.as_deref().map_or_else(TunnelRoutes::default, |it| tunnel_routes(core, it, is_active)),
         );
-        let cluster_id =
-            core.membership.cluster().and_then(|it| cluster_id_for_secret(&it.subscribe_state().borrow()));
+        let cluster_id = core.membership.cluster().map(|it| it.subscribe_state().borrow().cluster);
         let has_changed = running.as_ref().map(|it| &it.settings) != desired.as_ref()
             || running.as_ref().is_some_and(|it| it.cluster_id != cluster_id);
         if has_changed || connect_ip_error.is_some() || gateway.is_radius_secret_missing() {

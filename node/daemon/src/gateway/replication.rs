@@ -85,9 +85,8 @@ async fn receive_federations(core: &NodeCore, gateway: &Gateway, member: &Remote
     }
 }
 
-/// Receives a member's WireGuard peer updates. They use a separate API endpoint, because release 0.3 closes
-/// the stream of login (federation) records on an unknown line. Resubscribes after each policy change,
-/// because records of peers that were unknown until then were ignored.
+/// Receives a member's WireGuard peer updates. Resubscribes after each policy change, because records of peers that
+/// were unknown until then were ignored.
 async fn receive_wireguard_updates(core: &NodeCore, gateway: &Gateway, member: &RemoteMember) {
     let mut settings = gateway.wireguard_settings.subscribe();
     // Returns true if the stream worked until it ended.

@@ -11,6 +11,7 @@ use tidegate_config::local_sockets::port_forward_conflict_warnings;
 use tidegate_health::condition::Condition;
 use tidegate_health::issue::ReadinessIssue;
 use tidegate_rules::RedundancyGroup;
+use tidegate_sync::format::Format;
 use tidegate_util::{lock, pending_writes};
 use tidegate_workers::metrics::MetricsSnapshot;
 
@@ -56,6 +57,12 @@ pub(super) fn add_conditions(node: &Node, details: &StatusDetails<'_>, condition
                 .filter(|_| !cluster.has_lost_changes())
                 .map(|peer| Condition::StateDiffers { peer }),
         );
+        conditions.extend(cluster.format_lag(Format::PREVIOUS).map(|lag| {
+            Condition::ClusterFormatTooOld(format!(
+                "the cluster refuses changes, because it uses format version {} and this release needs version {}; {}; {}",
+                lag.current, lag.needed, lag.cause(), lag.remedy()
+            ))
+        }));
         conditions.extend(
             cluster
                 .non_local_listen_addresses()

@@ -157,12 +157,6 @@ fn compare_with_peers(node: &Node, health: &mut NodeHealth) {
     });
     let local: NodeReadiness = local_readiness(node);
     let view = PeerView {
-        format: node
-            .core
-            .membership
-            .cluster()
-            .map(|it| it.subscribe_state().borrow().format)
-            .unwrap_or_default(),
         local_id,
         local: &local,
         is_active: is_active(local_id),

@@ -129,19 +129,19 @@ fn edited_entries(lists: &AddressLists, change: &ListChange) -> Arc<ListEntries>
 /// exceeds a size limit fails on its own, and a change with no effect is left out.
 async fn commit_batch(core: &NodeCore, mut changes: Vec<ListChange>) -> Result<Vec<EditResult>, ListError> {
     let cluster = core.membership.cluster();
-    let (mut lists, format): (AddressLists, Format) = match &cluster {
+    let mut lists: AddressLists = match &cluster {
         Some(cluster) => {
             let read = cluster.linearizable_read(QUORUM_OPERATION_TIMEOUT).await;
             let state = read.map_err(|error| ListError::NoQuorum(format!("{error}; nothing was changed")))?;
-            (state.address_lists.clone(), state.format)
+            state.address_lists.clone()
         }
-        None => (core.address_lists.active_lists(), Format::NEWEST),
+        None => core.address_lists.active_lists(),
     };
     let mut results = Vec::new();
     run_blocking(|| {
         changes.retain(|change| {
             let mut is_change: bool = false;
-            let result = lists.with_change(change, unix_ms(), format).map(|next| {
+            let result = lists.with_change(change, unix_ms(), Format::NEWEST).map(|next| {
                 let [before, after] = [&lists, &next].map(|it| edited_entries(it, change));
                 is_change = std::mem::replace(&mut lists, next) != lists;
                 EditedList { before, after }
@@ -183,6 +183,7 @@ pub(crate) async fn propose_changes(
         Err(error @ (ProposeError::NoQuorum(_) | ProposeError::OutcomeUnknown { .. })) => {
             Err(ListError::NoQuorum(error.to_string()))
         }
+        Err(error @ ProposeError::FormatTooOld(_)) => Err(ListError::FormatTooOld(error.to_string())),
         Err(error) => Err(ListError::Refused(error.to_string())),
     }
 }

@@ -64,14 +64,8 @@ async fn survey_periodically(core: &NodeCore, replication: &NodeReplicationState
 }
 
 async fn request_report(core: &NodeCore, member: &RemoteMember) -> PeerReport {
-    let report: Option<HostNameReport> =
-        match member.send_request(core, request::HostNames, &NoParams {}, SURVEY_TIMEOUT).await {
-            Ok(report) => Some(report),
-            Err(MemberRequestError::NotFound) => None,
-            Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => {
-                Some(HostNameReport::default())
-            }
-        };
+    let response = member.send_request(core, request::HostNames, &NoParams {}, SURVEY_TIMEOUT).await;
+    let report: HostNameReport = response.unwrap_or_default();
     PeerReport { id: member.id, name: member.name.clone(), report }
 }
 

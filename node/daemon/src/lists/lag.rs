@@ -10,7 +10,6 @@ use crate::replication::NodeReplicationState;
 use std::time::{Duration, Instant};
 use tidegate_api::ListVersion;
 use tidegate_api::request::{self, NoParams};
-use tidegate_sync::format::Format;
 use tidegate_sync_net::blocking::run_blocking;
 
 /// Polling interval and timeout for the other members' versions.
@@ -45,11 +44,9 @@ pub(super) async fn monitor_missed_changes(core: &NodeCore, replication: &NodeRe
     let mut timer: LagTimer = LagTimer::default();
     loop {
         tokio::time::sleep(VERSION_POLL_INTERVAL).await;
-        // Earlier formats do not record the changes.
-        let has_versions: bool =
-            core.membership.cluster().is_some_and(|it| it.subscribe_state().borrow().format >= Format(7));
-        let has_missed: bool =
-            has_versions && !core.is_witness() && compare_with_members(core, replication, &mut timer).await;
+        let has_missed: bool = core.membership.cluster().is_some()
+            && !core.is_witness()
+            && compare_with_members(core, replication, &mut timer).await;
         if has_missed && !core.address_lists.has_missed_changes() {
             tracing::error!(
                 "this node has missed a change to the blocks or address lists. It hands its redundancy groups \

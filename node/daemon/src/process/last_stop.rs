@@ -1,5 +1,5 @@
-//! Records for a member's next start what it knew about its peers at a clean stop. The records have their own files, so
-//! that release 0.8.0 can still read the saved sessions. A missing or damaged file only makes the start less careful.
+//! Records for a member's next start what it knew about its peers at a clean stop. A missing or damaged file only makes the
+//! start less careful.
 
 use serde::{Deserialize, Serialize};
 use std::path::Path;

@@ -457,7 +457,9 @@ async fn leave_and_save(node: &Node, incarnation: u32, is_clean: bool, tasks: &m
     }
     tasks.shutdown().await;
     node.flow_logs.report_unsent_records();
-    node.core.address_lists.merge_files_at_shutdown(SHUTDOWN_STEP_TIMEOUT).await;
+    if let Err(error) = node.core.address_lists.save(SHUTDOWN_STEP_TIMEOUT).await {
+        tracing::warn!("a restart may lose the latest changes to the blocks: {error}");
+    }
     let (directory, is_member) =
         (&node.core.config.cluster.state_directory, node.core.membership.cluster().is_some());
     let is_clean_member_stop = is_member && !node.is_witness() && is_clean;

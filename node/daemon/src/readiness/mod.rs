@@ -117,10 +117,7 @@ impl ReadinessChecker {
                     newest_peer_revision = newest_peer_revision.max(readiness.policy_revision);
                     self.comparator.record_report(other.id, readiness, node.core.clock.now());
                 }
-                // An older release does not have this endpoint. The member's state is unknown, which is not a
-                // readiness issue.
-                Err(MemberRequestError::NotFound) => {}
-                Err(MemberRequestError::Failed(_) | MemberRequestError::Refused(_)) => {
+                Err(_) => {
                     all_responded = false;
                     reporters.retain(|it| it.node != other.id);
                 }
@@ -297,11 +294,11 @@ pub(crate) fn local_readiness(node: &Node) -> NodeReadiness {
             .zones_with_unroutable_hosts
             .clone(),
         probe_results: BTreeMap::clone(&node.core.probe_results.load()),
-        ranking: Some(Ranking {
-            services: Some(node.core.followers.standings(node.core.clock.now())),
+        ranking: Ranking {
+            services: node.core.followers.standings(node.core.clock.now()),
             uplink_ports: node.redundancy.readiness_comparison().uplink_ports.clone(),
             groups: groups.iter().map(|(id, it)| (id.0, it.ranking)).collect(),
-        }),
+        },
         ..routes::route_report(&update.forwarding_state, &node.core.config.ports, &node.core.uplinks.load())
     }
 }

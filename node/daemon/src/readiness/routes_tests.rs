@@ -130,13 +130,6 @@ fn unusable_routes_are_not_reported() {
 }
 
 #[test]
-fn older_release_is_compared_by_zone() {
-    let older = NodeReadiness { uplinks: Vec::new(), ..with_uplinks(&["wan1", "lte"]) };
-    assert_eq!(missing_default_routes(&older, &with_uplinks(&["wan1", "lte"])), []);
-    assert_eq!(missing_default_routes(&with_uplinks(&["lte"]), &older), [no_route(DEFAULT, "wan", None)]);
-}
-
-#[test]
 fn specific_route_is_missing_only_once_lost() {
     let (peer, without) = (with_routes(&[("10.9.0.0/16", "lan")]), with_routes(&[(DEFAULT, "wan1")]));
     let mut history = SpecificRouteHistory::default();

@@ -10,9 +10,8 @@ use tidegate_rules::{
     Zone, ZoneService,
 };
 
-/// Returns all effective settings, in the order of the file format. `is_fair_share_available` is false in a
-/// cluster whose format is too old for fair share.
-pub(crate) fn effective_settings(file: &PolicyFile, is_fair_share_available: bool) -> Vec<Setting> {
+/// Returns all effective settings, in the order of the file format.
+pub(crate) fn effective_settings(file: &PolicyFile) -> Vec<Setting> {
     let file_toml: toml::Table = toml::from_str(file.text()).unwrap_or_default();
     let mut entries = Vec::new();
     let mut add = |section: &str, key: &str, value: String| {
@@ -83,12 +82,7 @@ pub(crate) fn effective_settings(file: &PolicyFile, is_fair_share_available: boo
     add("limits", "reserve_percent", reserve);
     add("limits", "sessions_per_source", format_limit(sessions_per_source, ""));
     add("limits", "half_open_percent", format_limit(half_open_percent, " %"));
-    let fair_share: &str = match (is_fair_share_disabled, is_fair_share_available) {
-        (true, _) => "false",
-        (false, true) => "true",
-        (false, false) => "true (inactive until all members are upgraded)",
-    };
-    add("limits", "fair_share", fair_share.to_owned());
+    add("limits", "fair_share", (!is_fair_share_disabled).to_string());
     let SessionTtl { default, port_entries } = &file.session_ttl;
     let default = default.map_or("unset (the protocol's timeout applies)".to_owned(), |t| format!("{t} s"));
     add("session_ttl", "default", default.replace("never s", "never"));
@@ -407,10 +401,10 @@ mod tests {
         assert_eq!(find("mss.tunnel"), Some(("unset (same as all_tcp)".into(), "default".into())));
     }
 
-    fn setting_lines(text: &str, is_fair_share_available: bool) -> Vec<String> {
+    fn setting_lines(text: &str) -> Vec<String> {
         let report = tidegate_policy::check(text, "p");
         let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
-        let settings = super::effective_settings(&file, is_fair_share_available);
+        let settings = super::effective_settings(&file);
         settings.iter().map(|s| format!("{} = {} [{}]", s.key, s.value, s.value_origin)).collect()
     }
 
@@ -427,7 +421,7 @@ mod tests {
                 { name = "b", services = ["ssh"], limit = "y", reverse_path = true },
             ]
         "#;
-        let lines = setting_lines(text, true);
+        let lines = setting_lines(text);
         for expected in [
             "limit x.sessions_per_source = 2 [file]",
             "limit x.sessions_per_destination = 3 [file]",
@@ -447,15 +441,12 @@ mod tests {
         }
     }
 
-    /// Fails if fair share is reported as active in a cluster that cannot use it yet.
     #[test]
     fn fair_share_shows_whether_it_is_active() {
-        for (text, is_available, expected) in [
-            ("[limits]", true, "true [default]"),
-            ("[limits]\nfair_share = false", true, "false [file]"),
-            ("[limits]", false, "true (inactive until all members are upgraded) [default]"),
-        ] {
-            let lines = setting_lines(text, is_available);
+        for (text, expected) in
+            [("[limits]", "true [default]"), ("[limits]\nfair_share = false", "false [file]")]
+        {
+            let lines = setting_lines(text);
             assert!(lines.contains(&format!("limits.fair_share = {expected}")), "{expected}: {lines:#?}");
         }
     }

@@ -249,8 +249,8 @@ pub(crate) async fn open_existing_member(
 }
 
 /// Builds the provisional state that a node uses until its Raft log provides one: the member list, and no
-/// committed data. The cluster format is unknown, so the oldest one is assumed. With a newer format, the node
-/// would reject members that run older releases and never receive the log.
+/// committed data. The cluster format is unknown, so that of the previous release is assumed. With a newer format,
+/// the node would reject members that run that release, and never receive the log.
 fn provisional_cluster_state(
     identity: &MemberIdentity,
     members: BTreeMap<NodeId, Member>,
@@ -267,7 +267,7 @@ fn provisional_cluster_state(
         at_unix_ms: 0,
         policy: None,
     });
-    state.format = Format::FIRST;
+    state.format = Format::PREVIOUS;
     state.generation = identity.recovery_generation;
     state.members = members;
     state.audit.clear();

@@ -8,7 +8,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
-use tidegate_sync::format::Format;
 
 /// Allowance for network delay, added to the timeout that a request gives the peer.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(500);
@@ -138,7 +137,9 @@ pub(crate) async fn collect_status_reports(
 
 async fn collect_raft_faults(shared: &Arc<SharedMemberState>, time_limit: Duration) {
     let query = |id: NodeId| async move {
-        shared.peers.newest_supported_format(id).filter(|it| *it >= Format::FIRST_WITH_RAFT_FAULT_QUERY)?;
+        if id == shared.id {
+            return None;
+        }
         match call_peer(shared, id, RpcRequest::GetRaftFault, time_limit).await {
             Ok(RpcResponse::RaftFault(fault)) => fault,
             _ => None,
@@ -163,17 +164,11 @@ pub(crate) async fn collect_applied_indices(
     time_limit: Duration,
 ) -> Vec<(NodeId, String, Result<u64, String>)> {
     let query = |id| async move {
-        let state = shared.cluster_state();
         if id == shared.id {
-            return Ok(state.applied_index);
+            return Ok(shared.cluster_state().applied_index);
         }
-        let request = match state.format >= Format::FIRST_WITH_APPLIED_INDEX_QUERY {
-            true => RpcRequest::GetAppliedIndex,
-            false => RpcRequest::GetStatusReport,
-        };
-        match call_peer(shared, id, request, time_limit).await? {
+        match call_peer(shared, id, RpcRequest::GetAppliedIndex, time_limit).await? {
             RpcResponse::AppliedIndex(index) => Ok(index),
-            RpcResponse::Report(report) => Ok(report.applied_index),
             other => unexpected_response_error(other),
         }
     };

@@ -123,7 +123,7 @@ pub(crate) async fn request_admission(
                     .map_err(JoinFailure::Retry)?;
                 let (config, presented_ca) = tls::join_client_config(join_options.token.ca_sha256, clock)
                     .map_err(JoinFailure::Retry)?;
-                let bytes = request.encode(VersionRange::default());
+                let bytes = request.encode(VersionRange::FOR_JOIN);
                 let call_request: UnauthenticatedRequest<'_> = UnauthenticatedRequest {
                     kind: MessageKind::Join,
                     body: &bytes,

@@ -28,6 +28,7 @@ pub use crate::member::error::{
     CertificateRenewalError, ChangeCaError, LinearizableReadError, MemberOpenError, MembershipState,
     ProposeError, RecoverError,
 };
+pub use crate::member::format_lag::FormatLag;
 pub use crate::member::health::{
     ConnectionCounters, EnforcedPolicy, EnforcementResult, MemberHealth, NodeReport, PeerHealth,
 };
@@ -46,6 +47,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{ClusterId, ClusterState, Command, JoinToken, NodeId, Outcome, Role, TokenId};
+use tidegate_sync::format::Format;
 pub use tidegate_sync::raft::RaftRole;
 use tokio::sync::watch;
 
@@ -359,6 +361,20 @@ impl LocalClusterMember {
     /// On a witness, returns [`ProposeError::Witness`] with the names of the nodes to use instead.
     pub fn check_may_propose(&self) -> Result<(), ProposeError> {
         propose::check_may_propose(&self.member_handle.shared)
+    }
+
+    /// Returns the reason why the cluster has not reached the format `needed`, or `None` if it has.
+    pub fn format_lag(&self, needed: Format) -> Option<FormatLag> {
+        propose::format_lag(&self.member_handle.shared, needed)
+    }
+
+    /// Checks that the cluster's format permits changes, for a caller that acts before it proposes one.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ProposeError::FormatTooOld`] below the format of the previous release.
+    pub async fn check_format_permits_changes(&self) -> Result<(), ProposeError> {
+        propose::require_format(&self.member_handle.shared, Format::PREVIOUS).await
     }
 
     /// Returns the sealer with which firewall nodes encrypt secrets that witnesses must not read. Returns

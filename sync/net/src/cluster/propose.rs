@@ -4,11 +4,13 @@
 use super::rpc::{self, RpcRequest, RpcResponse};
 use super::{LinearizableReadError, MembershipState, ProposeError};
 use crate::member::counters::increment;
+use crate::member::format_lag::FormatLag;
 use crate::member::input::RaftInput;
 use crate::member::shared::SharedMemberState;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{ClusterState, Command, NodeId, Outcome, Proposal, RequestId, Role};
+use tidegate_sync::format::Format;
 use tidegate_sync::raft;
 use tidegate_util::unix_ms;
 use tokio::sync::oneshot;
@@ -20,6 +22,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(25);
 const PROPOSAL_RESEND_INTERVAL: Duration = Duration::from_secs(2);
 /// A read without a response is retried after this time.
 const RAFT_READ_RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Time for which a change waits for a newer format, which members that were upgraded together reach soon after they start.
+const FORMAT_RAISE_WAIT: Duration = Duration::from_secs(3);
 /// Maximum length of the requesting user's name, in characters.
 pub(crate) const MAX_REQUESTER_CHARS: usize = 256;
 
@@ -45,6 +49,20 @@ pub(crate) fn check_may_propose(shared: &SharedMemberState) -> Result<(), Propos
     Err(ProposeError::Witness { firewall_nodes: node_names })
 }
 
+pub(crate) fn format_lag(shared: &SharedMemberState, needed: Format) -> Option<FormatLag> {
+    let state = shared.cluster_state();
+    (state.format < needed)
+        .then(|| FormatLag::new(state.format, needed, shared.peers.health(shared.id, &state)))
+}
+
+pub(crate) async fn require_format(shared: &SharedMemberState, needed: Format) -> Result<(), ProposeError> {
+    if format_lag(shared, needed).is_some_and(|lag| lag.may_end_by_itself()) {
+        let mut state = shared.cluster_state.subscribe();
+        let _ = timeout(FORMAT_RAISE_WAIT, state.wait_for(|it| it.format >= needed)).await;
+    }
+    format_lag(shared, needed).map(ProposeError::FormatTooOld).map_or(Ok(()), Err)
+}
+
 /// Submits a proposal and retries until it has an outcome or times out.
 pub(crate) async fn propose(
     shared: &Arc<SharedMemberState>,
@@ -55,6 +73,7 @@ pub(crate) async fn propose(
     if !command.affects_only_member(shared.id) {
         check_may_propose(shared)?;
     }
+    require_format(shared, command.min_format()).await?;
     increment(&shared.counters.proposals_submitted);
     let requester = crate::quic::hello::sanitize_for_log(requester, MAX_REQUESTER_CHARS);
     let proposal = Proposal {

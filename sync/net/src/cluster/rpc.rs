@@ -34,11 +34,11 @@ pub(crate) enum RpcRequest {
         /// The certificate signing request, in DER format.
         csr: Vec<u8>,
     },
-    /// Store this CA until the Raft log activates it. Requires cluster format 5.
+    /// Store this CA until the Raft log activates it.
     StageCa(CaOffer),
-    /// Return the index of the last applied log entry. Since format 8.
+    /// Return the index of the last applied log entry.
     GetAppliedIndex,
-    /// Return the reason why the member takes no part in Raft. Only for members that support format 12.
+    /// Return the reason why the member takes no part in Raft.
     GetRaftFault,
 }
 

@@ -1,5 +1,6 @@
 //! Errors returned by the cluster handle, and this node's membership state.
 
+use super::format_lag::FormatLag;
 use std::path::PathBuf;
 use std::time::Duration;
 use tidegate_sync::cluster::{NodeId, ProposalRefusal, RequestId, TokenError};
@@ -110,6 +111,11 @@ pub enum ProposeError {
     /// This node no longer takes part in Raft.
     #[error("{0}")]
     NotParticipating(MembershipState),
+    #[error(
+        "a change needs cluster format version {}, but the cluster still uses version {}; nothing was changed\n  {}\n  help: {}",
+        .0.needed, .0.current, .0.cause(), .0.remedy()
+    )]
+    FormatTooOld(FormatLag),
 }
 
 impl ProposeError {

@@ -28,12 +28,12 @@ fn marker_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("out.json")
 }
 
-/// The file holds the message that release 0.9.0 shows. It is separate, because older releases take any `out.json` for a removal.
+/// Only the existence of this file counts. It holds a message for an operator who finds it.
 fn lost_changes_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("changes-lost")
 }
 
-/// Release 0.9.0 ignores this file. It lets a new leader repair the member too.
+/// This file lets a new leader repair the member too.
 fn lost_entry_path(directory: &IdentityDirectory) -> PathBuf {
     directory.path().join("lost-entry.json")
 }

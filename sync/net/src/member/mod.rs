@@ -20,6 +20,7 @@ pub(crate) mod dial;
 pub(crate) mod digest;
 pub(crate) mod error;
 pub(crate) mod exclusion_marker;
+pub(crate) mod format_lag;
 pub(crate) mod health;
 pub(crate) mod input;
 pub(crate) mod options;

@@ -20,6 +20,8 @@ pub struct VersionRange {
     pub max: u16,
 }
 
+/// A member accepts a peer of any older release, although it no longer speaks its format. The connection carries the keys for
+/// heartbeats, without which both nodes would claim the virtual addresses.
 impl Default for VersionRange {
     fn default() -> Self {
         VersionRange { min: 1, max: 1 + Format::NEWEST.0 }
@@ -27,6 +29,10 @@ impl Default for VersionRange {
 }
 
 impl VersionRange {
+    /// The versions that a joining node offers, so that a member older than the previous release refuses it.
+    pub(crate) const FOR_JOIN: VersionRange =
+        VersionRange { min: 1 + Format::PREVIOUS.0, max: 1 + Format::NEWEST.0 };
+
     /// Encodes the range, followed by `message`.
     pub(crate) fn encode_with(self, message: &impl serde::Serialize) -> Vec<u8> {
         [&self.min.to_le_bytes()[..], &self.max.to_le_bytes(), &codec::encode(message)].concat()

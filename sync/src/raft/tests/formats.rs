@@ -2,7 +2,6 @@
 
 use super::harness::*;
 use crate::cluster::*;
-use crate::codec;
 use crate::format::Format;
 use crate::raft::*;
 use ::raft::{GetEntriesContext, Storage as _};
@@ -13,9 +12,9 @@ fn initial_state_in_format(format: Format) -> ClusterState {
     state
 }
 
-/// Returns a three-member cluster founded by an older release.
-fn old_format_cluster() -> RaftTestCluster {
-    let mut cluster = RaftTestCluster::from_state(&initial_state_in_format(Format::FIRST));
+/// Returns a three-member cluster whose store is in `format`.
+fn cluster_in_format(format: Format) -> RaftTestCluster {
+    let mut cluster = RaftTestCluster::from_state(&initial_state_in_format(format));
     cluster.simulates_old_leaders = true;
     cluster.run_ticks(40);
     for (id, role) in [(N2, Role::Node), (N3, Role::Witness)] {
@@ -34,33 +33,36 @@ fn logged_proposals(cluster: &RaftTestCluster, id: NodeId) -> Vec<Vec<u8>> {
     entries.into_iter().map(|e| if e.context.is_empty() { e.data } else { e.context }).collect()
 }
 
+/// Fails if the format is raised when only a majority supports it, if the members must all be reachable at that moment,
+/// or if an entry is written in a newer format before that.
 #[test]
 fn format_is_raised_once_all_support_it() {
-    // Fails if the format is raised when only a majority supports it, or if the members must all be reachable
-    // at that moment.
-    let mut cluster = old_format_cluster();
+    [Format::FIRST, Format::PREVIOUS].into_iter().for_each(check_format_is_raised_from);
+}
+
+fn check_format_is_raised_from(stored: Format) {
+    let mut cluster = cluster_in_format(stored);
     let newest = Format::NEWEST;
-    assert_eq!(cluster.state(N1).format, Format::FIRST);
+    assert_eq!(cluster.state(N1).format, stored);
     cluster.supported_formats = [(N1, newest), (N2, newest)].into();
     cluster.run_ticks(100);
-    assert_eq!(cluster.state(N1).format, Format::FIRST, "nobody heard the third");
-    cluster.supported_formats.insert(N3, Format::FIRST);
+    assert_eq!(cluster.state(N1).format, stored, "nobody heard the third");
+    cluster.supported_formats.insert(N3, stored);
     cluster.run_ticks(100);
-    assert_eq!(cluster.state(N1).format, Format::FIRST, "the third is of an older release");
-    let old = cluster.state(N1).to_bytes();
-    assert_eq!(old, codec::encode(cluster.state(N1)), "as the older release writes it");
-    assert!(
-        logged_proposals(&cluster, N2)
-            .iter()
-            .all(|bytes| Format::parse_header(bytes).unwrap().0 == Format::FIRST)
-    );
+    assert_eq!(cluster.state(N1).format, stored, "the third supports nothing newer");
+    // The third member may forward a change to this leader, and must be able to read the entry.
+    cluster.apply_policy(0, "one");
+    for bytes in logged_proposals(&cluster, N2).into_iter().filter(|it| !it.is_empty()) {
+        assert_eq!(Format::parse_header(&bytes).unwrap().0, stored);
+    }
+    assert_eq!(Format::parse_header(&cluster.state(N1).to_bytes()).unwrap().0, stored);
 
     // The third member reports support for the new format, then becomes unreachable before the leader checks.
     cluster.supported_formats.insert(N3, newest);
     cluster.isolated.insert(N3);
     cluster.run_ticks(100);
     assert_eq!((cluster.state(N1).format, cluster.state(N2).format), (newest, newest));
-    cluster.apply_policy(0, "one");
+    cluster.apply_policy(1, "two");
     cluster.isolated.clear();
     cluster.run_ticks(100);
     cluster.assert_converged();
@@ -80,13 +82,13 @@ fn format_is_raised_once_all_support_it() {
 fn concurrent_join_blocks_format_upgrade() {
     // Fails if the membership is not checked when the command is applied. The new member could not read later
     // entries.
-    let mut cluster = old_format_cluster();
+    let mut cluster = cluster_in_format(Format::PREVIOUS);
     let supported = [N1, N2, N3].map(|id| (id, Format::NEWEST)).into();
     assert_eq!(cluster.join(N4, Role::Node), Outcome::Admitted { node: N4 });
     let outcome =
         cluster.commit(Command::RaiseFormat { format: Format::NEWEST, newest_format_by_member: supported });
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
-    assert_eq!(cluster.state(N1).format, Format::FIRST);
+    assert_eq!(cluster.state(N1).format, Format::PREVIOUS);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub(super) struct RaftTestCluster {
     pub(super) proposal_count: u64,
     /// Whether leaders propose the commands that `runs_housekeeping` returns.
     pub(super) runs_housekeeping: bool,
-    /// Simulates leaders of an older release, which never raise the cluster format.
+    /// Simulates leaders that never raise the cluster format.
     pub(super) simulates_old_leaders: bool,
     /// The newest cluster format that each member has reported.
     pub(super) supported_formats: BTreeMap<NodeId, Format>,

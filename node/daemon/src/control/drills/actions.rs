@@ -137,16 +137,8 @@ where
     let member = node.other_members().into_iter().find(|member| member.name == name);
     // The member may have just restarted, so query it even if it has not sent heartbeats yet.
     let member = member.ok_or_else(|| format!("{name} is no longer a member of the cluster"))?.assume_alive();
-    member.send_request(&node.core, endpoint, request, CHEAP_MEMBER_REQUEST_TIMEOUT).await.map(drop).map_err(
-        |e| match e {
-            MemberRequestError::Failed(reason) | MemberRequestError::Refused(reason) => {
-                format!("{name}: {reason}")
-            }
-            MemberRequestError::NotFound => {
-                format!("{name} does not support fault injection; it may be running an older release")
-            }
-        },
-    )
+    let response = member.send_request(&node.core, endpoint, request, CHEAP_MEMBER_REQUEST_TIMEOUT).await;
+    response.map(drop).map_err(|error| format!("{name}: {}", error.into_message()))
 }
 
 /// Removes the injected faults from the named nodes, ignoring errors. If a node does not respond, its fault

@@ -126,6 +126,7 @@ impl From<ProposeError> for ApiError {
         let message = e.to_string();
         match e {
             ProposeError::NoQuorum(_) | ProposeError::OutcomeUnknown { .. } => ApiError::unreachable(message),
+            ProposeError::FormatTooOld(_) => ApiError::refused(message),
             ProposeError::Invalid(_) | ProposeError::NotParticipating(_) | ProposeError::Witness { .. } => {
                 ApiError::conflict(message)
             }

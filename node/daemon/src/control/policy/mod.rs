@@ -40,7 +40,6 @@ use tidegate_policy::peer_records::without_reserved_comments;
 use tidegate_policy::secrets::redact;
 use tidegate_rules::{Action, KeepSessions, NextChanges, PolicyFile, Rule, RuleLimit, RuleTiming};
 use tidegate_sync::cluster::{ClusterState, ProposalRefusal, Revision, RevisionSource, RevisionState};
-use tidegate_sync::format::Format;
 use tidegate_sync_net::blocking::run_blocking;
 
 const NO_POLICY_MESSAGE: &str = "there is no active policy; all traffic is dropped";
@@ -77,7 +76,7 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
         default_deny_hits: total_hits(active_policy.policy.rules().len()),
         rules: all_rule_details(&node, &active_policy.policy_file, total_hits),
         effective_settings: if query.include_effective_settings {
-            effective_settings::effective_settings(&active_policy.policy_file, is_fair_share_available(&node))
+            effective_settings::effective_settings(&active_policy.policy_file)
         } else {
             Vec::new()
         },
@@ -93,14 +92,6 @@ pub(super) async fn show_policy(node: Arc<Node>, query: PolicyQuery) -> ApiResul
 /// Returns true if this node enforces revision `number`.
 fn is_active_revision(node: &Node, number: u32) -> bool {
     node.core.policy.active_policy().is_some_and(|p| p.policy.revision() == number)
-}
-
-/// Returns false if this node is in a cluster whose format is too old for fair share.
-fn is_fair_share_available(node: &Node) -> bool {
-    node.core
-        .membership
-        .cluster()
-        .is_none_or(|cluster| cluster.subscribe_state().borrow().format >= Format::FIRST_WITH_FAIR_SHARE)
 }
 
 fn all_rule_details(node: &Node, file: &PolicyFile, hits: impl Fn(usize) -> Option<u64>) -> Vec<RuleDetails> {
@@ -217,7 +208,7 @@ async fn show_revision(node: &Node, number: u32, effective: bool) -> Result<Poli
         default_deny_hits: None,
         rules: all_rule_details(node, &file, |_| None),
         effective_settings: if effective {
-            effective_settings::effective_settings(&file, is_fair_share_available(node))
+            effective_settings::effective_settings(&file)
         } else {
             Vec::new()
         },

@@ -10,8 +10,8 @@ use tidegate_sync::cluster::{PolicyLog, Revision, RevisionSource, RevisionState}
 const ADMISSION_HELP: &str =
     "to admit a key again, run `tidegate gateway add-peer NAME --public-key KEY --apply`";
 
-/// Returns the records of revision `number`, or `None` if the cluster has never needed any. A revision that an
-/// older release has committed may have none, and then inherits those of its predecessors. A rollback does not
+/// Returns the records of revision `number`, or `None` if the cluster has never needed any. A revision that
+/// release 0.10.0 has committed may have none, and then inherits those of its predecessors. A rollback does not
 /// change where a peer came from.
 pub(super) fn records_of(log: &PolicyLog, number: u32) -> Option<PeerRecords> {
     let revision: &Revision = log.get(number)?;
@@ -136,7 +136,7 @@ mod tests {
         state
     }
 
-    /// Fails if a deployment may delete the peers of a first revision that an older release has written.
+    /// Fails if a deployment may delete the peers of a first revision that release 0.10.0 has written.
     #[test]
     fn first_revision_without_records_has_added_peers() {
         assert_eq!(added_keys_of(&history(&[&with_peer()], None).policy, 1), [KEY]);

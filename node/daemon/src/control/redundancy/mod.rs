@@ -359,16 +359,11 @@ async fn send_group_request(node: &Node, to: u16, request: GroupRequest) -> Resu
              `tidegate cluster members`"
         )));
     };
-    match member.send_request(&node.core, RequestGroupChange, &request, CHEAP_MEMBER_REQUEST_TIMEOUT).await {
-        Ok(()) => Ok(()),
-        Err(MemberRequestError::NotFound) => Err(ApiError::conflict(format!(
-            "node {} does not support redundancy groups; check whether it runs a different release",
-            member.name
-        ))),
-        Err(MemberRequestError::Failed(reason) | MemberRequestError::Refused(reason)) => {
-            Err(ApiError::unreachable(format!("node {} did not answer: {reason}", member.name)))
-        }
-    }
+    let response =
+        member.send_request(&node.core, RequestGroupChange, &request, CHEAP_MEMBER_REQUEST_TIMEOUT).await;
+    response.map_err(|error| {
+        ApiError::unreachable(format!("node {} did not answer: {}", member.name, error.into_message()))
+    })
 }
 
 fn submit_group_request_locally(node: &Node, request: GroupRequest) {

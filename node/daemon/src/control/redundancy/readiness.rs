@@ -13,7 +13,7 @@ use tidegate_util::lock;
 /// Returns this node's readiness report to another member.
 pub(in crate::control) async fn report_for_member(node: Arc<Node>) -> ApiResult<NodeReadiness> {
     let fitness: ForwardingFitness = verdict::fitness(&health::collect(&node, None).conditions);
-    let port_probes = Some(lock(&node.port_probes).report(node.core.clock.now()));
+    let port_probes = lock(&node.port_probes).report(node.core.clock.now());
     Ok(NodeReadiness { fitness, port_probes, ..local_readiness(&node) })
 }
 

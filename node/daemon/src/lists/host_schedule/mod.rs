@@ -33,9 +33,8 @@ pub(super) type ListAndHostName = (String, String);
 pub(super) struct PeerReport {
     pub(super) id: u16,
     pub(super) name: String,
-    /// Empty if the node did not answer. `None` if its release has no such report: that release resolves all
-    /// names while it is the live node with the lowest number, and otherwise resolves none.
-    pub(super) report: Option<HostNameReport>,
+    /// Empty if the node did not answer.
+    pub(super) report: HostNameReport,
 }
 
 /// What this node last found out about the cluster.
@@ -49,11 +48,8 @@ pub(super) struct ClusterSurvey {
 impl ClusterSurvey {
     /// Returns the lowest number among the other nodes that keep the name fresh.
     fn lowest_refreshing_peer(&self, (list, host): &ListAndHostName) -> Option<u16> {
-        let lowest_id: u16 = self.peers.iter().map(|peer| peer.id).fold(self.local_id, u16::min);
-        let is_refreshing = |peer: &&PeerReport| match &peer.report {
-            Some(report) => report.fresh.get(list).is_some_and(|hosts| hosts.contains(host)),
-            None => peer.id == lowest_id,
-        };
+        let is_refreshing =
+            |peer: &&PeerReport| peer.report.fresh.get(list).is_some_and(|it| it.contains(host));
         self.peers.iter().filter(is_refreshing).map(|peer| peer.id).min()
     }
 
@@ -63,7 +59,7 @@ impl ClusterSurvey {
 
     fn peer_failure(&self, (list, host): &ListAndHostName) -> Option<String> {
         self.peers.iter().find_map(|peer| {
-            let failure: &String = peer.report.as_ref()?.failures.get(list)?.get(host)?;
+            let failure: &String = peer.report.failures.get(list)?.get(host)?;
             Some(format!("on {}: {failure}", peer.name))
         })
     }

@@ -10,8 +10,6 @@ struct SimulatedNode {
     names: Vec<ListAndHostName>,
     is_silent: fn(&str) -> bool,
     commit_error: Option<String>,
-    /// False if the node runs a release without reports.
-    has_reports: bool,
     running: Vec<(Instant, ListAndHostName)>,
     /// The host name and start time of every lookup.
     lookups: Vec<(String, Instant)>,
@@ -31,7 +29,6 @@ impl Simulation {
             names: names.clone(),
             is_silent: |_| false,
             commit_error: None,
-            has_reports: true,
             running: Vec::new(),
             lookups: Vec::new(),
         };
@@ -57,13 +54,10 @@ impl Simulation {
         let report_of = |node: &SimulatedNode| PeerReport {
             id: node.id,
             name: format!("node{}", node.id),
-            report: node.has_reports.then(|| node.schedule.report(now)),
+            report: node.schedule.report(now),
         };
         let peers = self.nodes.iter().filter(|node| node.id != local_id).map(report_of).collect();
         let node = &mut self.nodes[index];
-        if !node.has_reports {
-            return;
-        }
         node.schedule.set_survey(ClusterSurvey { local_id, commit_error: node.commit_error.clone(), peers });
         for (ends_at, key) in std::mem::take(&mut node.running) {
             if now < ends_at {
@@ -144,20 +138,6 @@ fn name_unknown_to_the_first_node_is_resolved() {
     let mut simulation = Simulation::with_one_name(2);
     simulation.nodes[0].names.clear();
     assert_eq!(simulation.run_s(5), [2]);
-}
-
-/// Fails if a node competes with a first node of an older release, or relies on one that is not first.
-#[test]
-fn older_release_resolves_only_as_first_node() {
-    let mut simulation = Simulation::with_one_name(2);
-    simulation.nodes[0].has_reports = false;
-    assert!(simulation.run_s(60).is_empty());
-    assert!(simulation.stale_reasons(1).is_empty());
-
-    let mut simulation = Simulation::with_one_name(3);
-    simulation.nodes[0].is_silent = |_| true;
-    simulation.nodes[1].has_reports = false;
-    assert_eq!(simulation.run_s(15), [1, 3]);
 }
 
 /// Fails if a name is stale during the grace period, is not stale on every node afterwards, or stays stale

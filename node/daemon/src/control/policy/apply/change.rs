@@ -1,6 +1,6 @@
 //! Compares a proposed policy with the active policy, to detect lost updates and to report the differences.
 
-use crate::cluster::secrets::encrypt_policy_secrets_if_supported;
+use crate::cluster::secrets::encrypt_policy_secrets;
 use crate::control::http::error::ApiError;
 use crate::control::policy::peers::{active_records, added_keys_of, after_restore, refusal};
 use crate::core::display::member_name;
@@ -85,12 +85,12 @@ pub(super) fn prepare_policy_for_proposal(
     if let Err(reason @ PeerRefusal::Revoked(_)) = &records {
         return Err(refusal(file, reason));
     }
-    let full_text = encrypt_policy_secrets_if_supported(
+    let full_text = encrypt_policy_secrets(
         cluster,
         fill_in_secrets_from_active(active_text.map(|text| &**text), file, text)?,
     );
     let without_origin = without_reserved_comments(&full_text);
-    // Members that run earlier releases keep the origin line in the policy.
+    // A stored revision may include its origin line.
     if let Some(same) = active_text.filter(|text| without_reserved_comments(text) == without_origin)
         && records.as_ref() == Ok(&old_records)
     {

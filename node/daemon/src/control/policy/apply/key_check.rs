@@ -13,8 +13,7 @@ use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_rules::{PolicyFile, PublicKey};
 use tidegate_sync_net::blocking::run_blocking;
 
-/// A forwarding node's name and keys. The keys are `None` if the node is unreachable, or if its release does
-/// not support the request.
+/// A forwarding node's name and keys. The keys are `None` if the node is unreachable.
 type NodeKeys = (String, Option<WireGuardKeys>);
 
 /// Returns this node's WireGuard public keys, for a member that is validating a policy change.
@@ -104,7 +103,7 @@ mod tests {
         (name.to_owned(), Some(WireGuardKeys { in_file, in_use }))
     }
 
-    /// Fails if a mistyped key is accepted, or if a first key, a planned change, a rollback or an older member
+    /// Fails if a mistyped key is accepted, or if a first key, a planned change, a rollback or an unreachable member
     /// causes a refusal.
     #[test]
     fn only_losing_a_working_key_is_refused() {

@@ -97,24 +97,6 @@ fn validate_policy(
     Ok((diagnostics, file))
 }
 
-/// Returns the members that are not known to support `format`, each with the reason.
-pub(in crate::control) fn members_not_supporting_format(
-    cluster: &LocalClusterMember,
-    format: Format,
-) -> Vec<String> {
-    let health = cluster.health();
-    let older = health
-        .peers
-        .iter()
-        .filter(|peer| peer.newest_supported_format.is_none_or(|supported| supported < format));
-    older
-        .map(|peer| match (peer.newest_supported_format, &peer.software_build) {
-            (Some(_), Some(build)) => format!("{} (release {build})", peer.name),
-            _ => format!("{} (unreachable since this node started)", peer.name),
-        })
-        .collect()
-}
-
 /// Fails if the policy uses a key that needs a newer cluster format, which is the feature level that all members
 /// support. A member that does not know a key would reject the entire policy, and keep permitting the traffic
 /// that the policy revokes.
@@ -122,27 +104,17 @@ fn check_cluster_format_supports_key(
     cluster: &LocalClusterMember,
     newest_key: Option<&KeyRequiringClusterFormat>,
 ) -> Result<(), ApiError> {
-    let cluster_format = cluster.subscribe_state().borrow().format;
-    let Some(key) = newest_key.filter(|key| Format(key.min_cluster_format) > cluster_format) else {
-        return Ok(());
-    };
-    let older = members_not_supporting_format(cluster, Format(key.min_cluster_format));
-    let (cause, help) = match older.is_empty() {
-        true => (
-            "all members support the required version, but the cluster has not switched to it yet".to_owned(),
-            "apply the policy again in a moment",
-        ),
-        false => (
-            format!("these members run an older or unknown release: {}", older.join(", ")),
-            "upgrade or remove these members, then apply the policy again",
-        ),
-    };
+    let Some(key) = newest_key else { return Ok(()) };
+    let Some(lag) = cluster.format_lag(Format(key.min_cluster_format)) else { return Ok(()) };
     Err(ApiError::refused(format!(
-        "line {}: {} needs cluster format version {}, but the cluster still uses version {cluster_format}; nothing \
-         was changed\n  \
-         {cause}\n  \
-         help: {help}",
-        key.line, key.name, key.min_cluster_format
+        "line {}: {} needs cluster format version {}, but the cluster still uses version {}; nothing was changed\n  {}\n  \
+         help: {}",
+        key.line,
+        key.name,
+        lag.needed,
+        lag.current,
+        lag.cause(),
+        lag.remedy()
     )))
 }
 
@@ -219,7 +191,7 @@ pub(in crate::control) async fn apply(
         kept_peers,
     } = request;
     let cluster = require_cluster(&node)?;
-    comment.iter().try_for_each(|comment| validate_comment(&cluster, comment))?;
+    comment.iter().try_for_each(|comment| validate_comment(comment))?;
     if !dry_run {
         cluster.check_may_propose()?;
     }
@@ -278,17 +250,12 @@ pub(in crate::control) async fn apply(
     respond_with_diff_after_enforcement(&cluster, outcome, warnings, &state, text, expiring).await
 }
 
-fn validate_comment(cluster: &LocalClusterMember, comment: &str) -> Result<(), ApiError> {
+fn validate_comment(comment: &str) -> Result<(), ApiError> {
     if comment.chars().count() > PolicyLog::COMMENT_CHARS_MAX || comment.contains(char::is_control) {
         return Err(ApiError::usage(format!(
             "the comment must be one line of at most {} characters; nothing was changed",
             PolicyLog::COMMENT_CHARS_MAX
         )));
-    }
-    if cluster.subscribe_state().borrow().format < Format::FIRST_WITH_REVISION_COMMENTS {
-        return Err(ApiError::refused(
-            "a comment needs cluster format 8; nothing was changed\n  help: omit it, or upgrade all members",
-        ));
     }
     Ok(())
 }
@@ -390,9 +357,6 @@ pub(in crate::control) async fn rollback(
     let expiring: Option<u64> = count_expiring_sessions(&node, new_policy, &decrypted).await;
     let command = match amended {
         None => Command::RollbackPolicy { base_revision: base, target_revision: revision, confirm_timeout },
-        Some(text) if state.format < Format::FIRST_WITH_REVISION_COMMENTS => {
-            Command::ApplyPolicy { base_revision: base, text, confirm_timeout }
-        }
         Some(text) => Command::ApplyCommentedPolicy {
             base_revision: base,
             text,
