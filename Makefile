@@ -128,12 +128,13 @@ test-deb: PACKAGES += debootstrap systemd-container
 test-deb: setup-build deb ## install, run, remove and purge the package in a systemd container of SUITE=bookworm (Debian 12) or trixie (Debian 13)
 	$(SUDO) cluster-tests/package/test.sh target/debian/tidegate_$(VERSION)-*.deb $(SUITE)
 
-# Release 0.9.0 can crash Linux 6.8 and later with native XDP on a veth, unless the kernel has this function.
-KERNEL_IS_SAFE = $(shell printf '6.8\n%s\n' "$$(uname -r)" | sort -CV && ! grep -qw bpf_prog_dev_bound_moved /proc/kallsyms || echo yes)
-upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release
+OLDER_RELEASES = TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" TIDEGATE_SKIPPED="$(abspath $(TIDEGATE_SKIPPED))"
+upgrade-test: setup-build quick-build ## test a mixed-version cluster; set TIDEGATE_PREVIOUS to a binary of the previous release, and optionally TIDEGATE_SKIPPED to the one before
 	@[ -x "$(TIDEGATE_PREVIOUS)" ] || { echo "nothing was tested: set TIDEGATE_PREVIOUS to a tidegate binary of the release before" >&2; exit 1; }
 	$(CHECK_SELECTION) $@
-	$(if $(KERNEL_IS_SAFE),,TIDEGATE_TC=1) TIDEGATE_PREVIOUS="$(abspath $(TIDEGATE_PREVIOUS))" $(TEST) --test lab -- --ignored two_releases::
+	$(OLDER_RELEASES) $(TEST) --test lab -- --ignored two_releases::
+	@[ -n "$(TIDEGATE_SKIPPED)" ] || echo "a skipped release was not tested, because TIDEGATE_SKIPPED is not set"
+	[ -z "$(TIDEGATE_SKIPPED)" ] || $(OLDER_RELEASES) $(TEST) --test lab -- --ignored skipped_release::
 
 compose-test: quick-build ## start the Compose cluster, and run its tour from the manual
 	deploy/compose/test.sh

@@ -71,6 +71,11 @@ impl HaPair {
             adjust(spec);
         });
         wait_in_sync(&lab);
+        HaPair::observe(lab)
+    }
+
+    /// Starts the traffic and the address monitors in a lab whose pair is running.
+    pub fn observe(lab: TestLab) -> HaPair {
         let (client, server) = (lab.client(), lab.server());
         let address_monitors = lab.monitor_gateways(GatewayMode::ActiveNodeMac).unwrap();
         let interval = Duration::from_millis(250);

@@ -65,7 +65,7 @@ mod two_releases {
     use super::*;
 
     #[lab_test]
-    #[ignore = "needs an older release; run `make upgrade-test`"]
+    #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
     fn members_of_two_releases_follow_the_manual() {
         assert_script_passes("downgrade.sh", &[]);
     }

@@ -120,7 +120,7 @@ fn restart_daemon(node: LabMember<'_>) {
     start_daemon(node);
 }
 
-/// Stops the daemon, and leaves its state directory as an earlier release would: not empty, but without saved lists.
+/// Stops the daemon, and leaves its state directory as release 0.10.0 would: not empty, but without saved lists.
 fn stop_as_earlier_release(node: LabMember<'_>) {
     let saved_lists = node.plan().cluster_dir.join("services.json");
     wait_until("the lists are saved", || saved_lists.exists());

@@ -16,7 +16,7 @@ use crate::common::wait_until;
 fn magic_packet_reaches_the_lan_once() {
     let page = include_str!("../../../docs/operating/nat.md").split_once("### Wake-on-LAN").unwrap().1;
     let page =
-        page.replace("203.0.113.1", "10.81.1.254").replace("10.1.0.", "10.81.2.").replace("eth1", "inside");
+        page.replace("203.0.113.1", "10.81.1.254").replace("10.1.0.", "10.81.2.").replace("eth2", "inside");
     let blocks: Vec<&str> = page.split("```").skip(1).step_by(2).take(2).collect();
     let [command, tables] = [blocks[0], blocks[1].strip_prefix("toml").unwrap()];
     let zones = &DEFAULT_POLICY[..DEFAULT_POLICY.find("[[application]]").unwrap()];

@@ -28,24 +28,33 @@ fn start_older_release_node(temp_dir: &std::path::Path, format: Format) -> TestN
 }
 
 #[test]
-fn new_member_joins_older_release_cluster() {
+fn new_member_joins_cluster_of_previous_release() {
     // Fails if a new member assumes the newest format until its log says otherwise. It would reject all
-    // members of the older release, and so would never receive the log.
-    for format in [Format::FIRST, Format(1), Format(Format::NEWEST.0 - 1)] {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let old_node = start_older_release_node(temp_dir.path(), format);
-        let new_node = TestNode::join(temp_dir.path(), "new", &old_node.create_token(Role::Node));
-        wait_until("the policy at the new node", || new_node.active_revision() == 1);
-        // Join through the new member too. The witness must learn the cluster's format, not that member's
-        // newest one.
-        let mut witness = TestNode::join(temp_dir.path(), "w", &new_node.create_token(Role::Witness));
-        wait_until("the policy at the witness", || witness.active_revision() == 1);
-        witness.kill();
-        witness.open();
-        new_node.apply_policy("next");
-        for node in [&old_node, &new_node, &witness] {
-            wait_until("the next one everywhere", || node.active_revision() == 2);
-            assert_eq!(node.cluster().subscribe_state().borrow().format, format);
-        }
+    // members of the previous release, and so would never receive the log.
+    let temp_dir = tempfile::tempdir().unwrap();
+    let old_node = start_older_release_node(temp_dir.path(), Format::PREVIOUS);
+    let new_node = TestNode::join(temp_dir.path(), "new", &old_node.create_token(Role::Node));
+    wait_until("the policy at the new node", || new_node.active_revision() == 1);
+    // Join through the new member too. The witness must learn the cluster's format, not that member's
+    // newest one.
+    let mut witness = TestNode::join(temp_dir.path(), "w", &new_node.create_token(Role::Witness));
+    wait_until("the policy at the witness", || witness.active_revision() == 1);
+    witness.kill();
+    witness.open();
+    new_node.apply_policy("next");
+    for node in [&old_node, &new_node, &witness] {
+        wait_until("the next one everywhere", || node.active_revision() == 2);
+        assert_eq!(node.cluster().subscribe_state().borrow().format, Format::PREVIOUS);
     }
+}
+
+#[test]
+fn cluster_below_previous_release_refuses_new_member() {
+    // Fails if the node is admitted. It would reject the older leader, and never receive a policy.
+    let temp_dir = tempfile::tempdir().unwrap();
+    let old_node = start_older_release_node(temp_dir.path(), Format(Format::PREVIOUS.0 - 1));
+    let token = old_node.create_token(Role::Node);
+    let error = TestNode::new(temp_dir.path(), "new").try_join("new", &token, TEST_TIMEOUT).unwrap_err();
+    assert!(error.to_string().contains("Upgrade the node that runs the older release"), "{error}");
+    assert_eq!(old_node.cluster().subscribe_state().borrow().members.len(), 2);
 }
