@@ -139,7 +139,7 @@ pub enum Condition {
         peer: String,
     },
     /// A member is older than the previous release, or has not been heard since an upgrade from one. The cluster
-    /// [refuses changes](../operating/upgrade.md).
+    /// [refuses changes](../operating/upgrade.md#upgrade-an-older-cluster).
     ClusterFormatTooOld(String),
     /// The member cannot reach a majority of the voters.
     NoQuorum(String),
