@@ -82,12 +82,6 @@ impl SessionPath {
         SessionPath { moves, ..new }
     }
 
-    /// Returns the part of the path that cluster format 7 can express.
-    pub fn in_format_7(self) -> SessionPath {
-        let counts_moves: bool = matches!(self.uplink, SessionUplink::Outbound { .. });
-        SessionPath::with_uplink(self.uplink, if counts_moves { self.moves } else { 0 })
-    }
-
     /// Encodes the path for the session table and for replication: two bits each for the kind of uplink and
     /// the scopes, then the number of moves, and two little-endian tags.
     #[inline]

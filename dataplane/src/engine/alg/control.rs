@@ -99,15 +99,9 @@ impl AlgState {
 
     /// Returns true if a packet without a session may belong to an FTP data connection whose pinhole or
     /// session a peer has not replicated yet.
-    pub(in crate::engine) fn may_be_ftp_data(
-        &self,
-        sessions: &Sessions,
-        peers_support_format_1: bool,
-        ctx: &PacketContext,
-    ) -> bool {
+    pub(in crate::engine) fn may_be_ftp_data(&self, sessions: &Sessions, ctx: &PacketContext) -> bool {
         let Tuple { src, dst, dst_port, protocol, .. } = ctx.tuple;
-        peers_support_format_1
-            && protocol == proto::TCP
+        protocol == proto::TCP
             && (!is_opening_packet(ctx) || dst_port >= DATA_PORT_MIN)
             && self.shared.control_session_filter.may_contain(address_pair_hash(
                 sessions,

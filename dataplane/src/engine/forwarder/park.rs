@@ -129,8 +129,7 @@ impl Forwarder {
         if !queue.has_live_peer || queue.timeout_ms == 0 {
             return false;
         }
-        let may_be_ftp_data =
-            state.alg.may_be_ftp_data(&state.sessions, state.replication.peers_support_format_1(), ctx);
+        let may_be_ftp_data = state.alg.may_be_ftp_data(&state.sessions, ctx);
         if is_opening_packet(ctx) && !may_be_ftp_data {
             return false;
         }

@@ -134,10 +134,8 @@ impl Inspector<'_> {
         let [from, to] = self.sessions.hot(slot).ingress_zones;
         let [new_from, new_to] = [new_zone(real.src).unwrap_or(from), new_zone(real.dst).unwrap_or(to)];
         // The two hosts move one after the other, in either order.
-        [[new_from, to], [from, new_to], [new_from, new_to]].into_iter().any(|zones| {
-            zones != [from, to]
-                && !(self.router().may_change_zones()
-                    && self.evaluator().permits_zones(candidate, slot, zones))
-        })
+        [[new_from, to], [from, new_to], [new_from, new_to]]
+            .into_iter()
+            .any(|zones| zones != [from, to] && !self.evaluator().permits_zones(candidate, slot, zones))
     }
 }

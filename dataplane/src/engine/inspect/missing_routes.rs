@@ -64,7 +64,7 @@ impl Inspector<'_> {
         }
         // The node that created the session had no route either, as for a stray packet.
         let scope: RouteScope = self.sessions.uplink_entry(slot).path().scopes[direction.opposite()];
-        if scope == RouteScope::Unknown && self.router().may_change_zones() {
+        if scope == RouteScope::Unknown {
             return false;
         }
         if scope == RouteScope::Default && self.is_misrouted_attempt(slot, direction, key) {

@@ -83,8 +83,7 @@ impl PathSelector<'_> {
             self.routes.offered_hops(&key).is_ok_and(is_scope_kept)
                 && self.routes.provider_hop(&key, addressed, |port| port.id == ctx.ingress_port).is_some()
         };
-        (self.may_change_zones
-            && self.nat.public_prefix_tag(addressed)? != public_prefix
+        (self.nat.public_prefix_tag(addressed)? != public_prefix
             && (ctx.zone == sessions.hot(slot).ingress_zones[0] || is_from_provider()))
         .then(|| SessionPath { uplink: self.arrival_uplink(ctx, addressed), ..path })
     }

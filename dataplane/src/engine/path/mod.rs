@@ -96,8 +96,6 @@ pub(in crate::engine) struct PathSelector<'a> {
     pub(in crate::engine) uplinks: &'a [Uplink],
     /// The interface on which a reply has just arrived, if it may draw its session to the best route.
     pub(in crate::engine) reply_port: Option<PortId>,
-    /// False while a peer would refuse the record of a session that has changed its zone.
-    pub(in crate::engine) may_change_zones: bool,
 }
 
 impl PathSelector<'_> {

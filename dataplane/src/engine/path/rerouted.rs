@@ -22,9 +22,7 @@ impl PathSelector<'_> {
         let source: Option<Addr> = flow.provider_address();
         let zone: Option<ZoneId> = self.routes.zone_behind(best, flow.key.dst);
         let permission: Permission = zone.map_or(Permission::Denied, flow.permission);
-        let may_follow: bool = self.may_change_zones
-            && scope <= flow.scope()
-            && self.is_source_valid_on_hop(&flow.key, source, best);
+        let may_follow: bool = scope <= flow.scope() && self.is_source_valid_on_hop(&flow.key, source, best);
         let can_move: bool = self.fits(flow, best) || may_follow && permission == Permission::SameTranslation;
         let has_lost_private_line: bool =
             flow.had_specific_route && hops.is_default && flow.key.dst.is_private();
@@ -82,14 +80,8 @@ impl PathSelector<'_> {
         hops: OfferedHops<'h>,
         best: &NextHop,
     ) -> Option<&'h NextHop> {
-        if flow.direction == Direction::Reply {
+        if flow.direction == Direction::Reply || !self.routes.is_uplink(best, flow.key.dst) {
             return None;
-        }
-        if !self.routes.is_uplink(best, flow.key.dst) {
-            // Row 3 would move such a session, if all peers could accept that.
-            return self
-                .pinned_hop(flow, hops)
-                .filter(|_| !self.may_change_zones && flow.public_source.is_none());
         }
         let source: Addr = flow.public_source.unwrap_or(flow.key.src);
         self.routes

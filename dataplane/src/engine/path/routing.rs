@@ -12,7 +12,6 @@ pub(in crate::engine) struct Routing {
     /// A session's cached egresses are valid only if it has the same number.
     pub(in crate::engine) egress_generation: u32,
     pub(in crate::engine) change: RoutingChange,
-    pub(in crate::engine) peers_support_zone_changes: bool,
     /// One entry per slot. The memory becomes resident only when it is used.
     pub(in crate::engine) stall_timers: ZeroedArray<StallTimer>,
     /// The virtual addresses of the active policy. They tie a NAT session to an uplink.
@@ -25,7 +24,6 @@ impl Routing {
             usage: RouteUsage::new(capacity),
             egress_generation: 1,
             change: RoutingChange::default(),
-            peers_support_zone_changes: false,
             stall_timers: ZeroedArray::zeroed(capacity as usize)?,
             virtual_addresses: Arc::default(),
         })

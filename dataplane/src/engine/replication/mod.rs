@@ -213,15 +213,6 @@ pub(in crate::engine) struct Replication {
     shard: u16,
     /// Number of shards on the node.
     shards: u16,
-    /// True if all nodes support cluster format 1, the version of the replicated data that added FTP
-    /// pinholes, child sessions and retained timeouts.
-    peers_support_format_1: bool,
-    /// True if some node treats every ICMP query as an echo request. Sessions for other ICMP queries are then
-    /// not replicated.
-    has_echo_only_peer: bool,
-    /// True if all nodes understand session supplements and the displacement claim.
-    pub(in crate::engine) peers_support_supplements: bool,
-    pub(in crate::engine) peers_support_restore_handover: bool,
     /// When a peer last dropped out of the view.
     pub(in crate::engine) peer_lost_at: Option<Now>,
     /// The nodes whose replication link is up. `None` stands for all.
@@ -268,10 +259,6 @@ impl Replication {
             active: None,
             shard: config.shard_index,
             shards: config.shard_count,
-            peers_support_format_1: false,
-            has_echo_only_peer: false,
-            peers_support_supplements: false,
-            peers_support_restore_handover: false,
             peer_lost_at: None,
             linked_nodes: None,
         }
@@ -280,21 +267,6 @@ impl Replication {
     #[inline]
     pub(in crate::engine) fn is_enabled(&self) -> bool {
         self.active.is_some()
-    }
-
-    /// Sets whether all nodes understand the records added after release 0.1.0.
-    pub(in crate::engine) fn set_peers_support_format_1(&mut self, supported: bool) {
-        self.peers_support_format_1 = supported;
-    }
-
-    /// Sets whether any node treats every ICMP query as an echo request, as release 0.2.0 does.
-    pub(in crate::engine) fn set_icmp_echo_only_peer(&mut self, has_echo_only_peer: bool) {
-        self.has_echo_only_peer = has_echo_only_peer;
-    }
-
-    /// Returns true if all nodes understand the records added after release 0.1.0.
-    pub(in crate::engine) fn peers_support_format_1(&self) -> bool {
-        self.peers_support_format_1
     }
 
     /// Clears the slot's replication metadata and schedules a retry of the records waiting for its tuple.

@@ -5,7 +5,7 @@ use super::counters::ReplicationCounters;
 use super::log::ChangeLogEntry;
 use super::meta::meta_flag;
 use super::{ChangeLogOverrun, LoggedChange, Replication};
-use crate::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
+use crate::addr::proto;
 use crate::engine::sessions::Sessions;
 use crate::session::record::{ColdLines, DirectionState, SessionId};
 use crate::session::replica::{DeletionClaim, DeletionRecord};
@@ -57,17 +57,6 @@ impl Replication {
             }
         }
         Ok(None)
-    }
-
-    /// Returns false if the session is an ICMP query other than echo and some node would mistake it for an
-    /// echo.
-    pub(in crate::engine) fn may_replicate_icmp_query(&self, sessions: &Sessions, slot: SlotId) -> bool {
-        let is_icmp = || matches!(sessions.hot(slot).protocol, proto::ICMP | proto::ICMPV6);
-        if !self.has_echo_only_peer || !is_icmp() {
-            return true;
-        }
-        let Tuple { src_port, dst_port, .. } = sessions.original_tuple(slot);
-        [src_port, dst_port].contains(&ICMP_ECHO_PSEUDO_PORT)
     }
 
     /// Returns true if the session's latest known packet passed through this node.
@@ -284,12 +273,7 @@ impl Replication {
         {
             return;
         }
-        let reason: EndReason = match claim {
-            Some(claim) => claim.reason(),
-            // Before format 9, peers reject this reason.
-            None if reason == EndReason::PathChanged && !self.peers_support_supplements => EndReason::Denied,
-            None => reason,
-        };
+        let reason: EndReason = claim.map_or(reason, DeletionClaim::reason);
         let deletion = DeletionRecord { claim, ..deletion_record(sessions, slot, reason, now) };
         self.add_and_log_tombstone(counters, &deletion, now);
     }
@@ -321,18 +305,10 @@ impl Replication {
         sessions.is_dormant(slot) && self.has_seen_local_packet(slot)
     }
 
-    /// Leaves a restored session to the resync that follows the restore. Older peers get it as a change.
-    pub(in crate::engine) fn add_restored_session(
-        &mut self,
-        sessions: &Sessions,
-        counters: &mut ReplicationCounters,
-        slot: SlotId,
-        now: Now,
-    ) {
-        let Some(r) = &mut self.active else { return };
-        r.session_meta.set_synced_last_seen_ms(slot, sessions.hot(slot).last_seen_ms);
-        if !self.peers_support_restore_handover {
-            self.log_session(sessions, counters, slot, now);
+    /// Leaves a restored session to the resync that follows the restore.
+    pub(in crate::engine) fn add_restored_session(&mut self, sessions: &Sessions, slot: SlotId) {
+        if let Some(r) = &mut self.active {
+            r.session_meta.set_synced_last_seen_ms(slot, sessions.hot(slot).last_seen_ms);
         }
     }
 }

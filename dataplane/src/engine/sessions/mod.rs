@@ -51,8 +51,6 @@ pub struct TablePressure {
     /// Sessions created here use those slots when they are replicated. Peers that are drained, not in sync or
     /// already full are ignored, because refusing sessions would not help them.
     pub fullest_peer_free_slots: Option<u32>,
-    /// The cluster has not reached the format in which a policy can switch fair share off, so it stays off.
-    pub is_cluster_too_old_for_fair_share: bool,
 }
 
 /// The session table together with its timeouts, XDP fast path state and reserve. Dereferences to
@@ -171,7 +169,7 @@ impl Sessions {
 
     #[inline]
     pub(in crate::engine) fn is_fair_share_enabled(&self) -> bool {
-        !self.limits.is_fair_share_disabled && !self.table_pressure.is_cluster_too_old_for_fair_share
+        !self.limits.is_fair_share_disabled
     }
 
     /// Returns true if only the slots reserved for `critical` rules are left, or none at all.

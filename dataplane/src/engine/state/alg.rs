@@ -62,9 +62,7 @@ impl ShardState {
             .map(|timed_rules| policy.evaluate_with_timed_rules(control, timed_rules))
             .find(|decision| decision.action == Action::Permit)
             .filter(|decision| decision.is_ftp_control)?;
-        let setup_ack =
-            if self.replication.peers_support_format_1() { decision.setup_ack } else { SetupAck::None };
-        let decision = PolicyDecision { is_ftp_control: false, setup_ack, ..decision };
+        let decision = PolicyDecision { is_ftp_control: false, ..decision };
         Some(Box::new(open.with_control_decision(decision)))
     }
 
@@ -186,12 +184,10 @@ impl ShardState {
         }
     }
 
-    /// Calls `on_pinhole` for every open pinhole of a control session, provided that all nodes support
-    /// cluster format 1. Replication sends the pinholes after the session's record.
+    /// Calls `on_pinhole` for every open pinhole of a control session. Replication sends the pinholes after the
+    /// session's record.
     pub fn for_each_open_pinhole(&self, slot: SlotId, now: Now, on_pinhole: &mut dyn FnMut(&PinholeRecord)) {
-        if self.replication.peers_support_format_1() {
-            self.alg.visit_open_pinholes(&self.sessions, &self.nat, &self.routes, slot, now, on_pinhole);
-        }
+        self.alg.visit_open_pinholes(&self.sessions, &self.nat, &self.routes, slot, now, on_pinhole);
     }
 
     /// Opens a pinhole received from a peer. The control session is checked against the policy when the data

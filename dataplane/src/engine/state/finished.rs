@@ -108,8 +108,7 @@ impl LimitCheck<'_> {
                 };
                 // A replica without packet counts may belong to a long flow.
                 self.ownership().packets_on_all_nodes(slot, cold).into_iter().max() == Some(1)
-                    && (self.ownership().is_sole_forwarder(slot)
-                        || self.replication.peers_support_supplements && self.ownership().is_in_sync())
+                    && (self.ownership().is_sole_forwarder(slot) || self.ownership().is_in_sync())
                     && has_usual_timeout()
             }
         }

@@ -134,7 +134,7 @@ impl Ownership<'_> {
 
     /// Returns true if peers may displace the session until they learn of its next packet.
     pub(super) fn may_be_displaced_by_peers(&self, slot: SlotId) -> bool {
-        self.replication.peers_support_supplements && self.is_single_exchange(slot)
+        self.replication.is_enabled() && self.is_single_exchange(slot)
     }
 
     /// Returns the claim for a session that has lost its uplink. Only an isolated node can be wrong about

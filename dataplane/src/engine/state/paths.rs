@@ -1,9 +1,9 @@
 //! Applies the path decisions to sessions: stores and replicates moves, and records when a path is lost.
 
+use crate::engine::hot_flag;
 use crate::engine::path::stall::StallTimer;
 use crate::engine::path::{PathRule, SessionRoute};
 use crate::engine::state::borrowers::PathFollower;
-use crate::engine::{ShardState, hot_flag};
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
 use crate::route::{EgressId, PortId, RouteScope};
@@ -212,12 +212,5 @@ impl PathFollower<'_> {
             self.sessions.uplink_entry_mut(slot).clear_lost();
             self.sessions.cold_mut(slot).flags &= !cold_flag::REJECT_AWAITING_NEIGHBOUR;
         }
-    }
-}
-
-impl ShardState {
-    /// Sets whether all nodes accept the records of a session that has changed its zone.
-    pub fn set_peers_support_zone_changes(&mut self, is_supported: bool) {
-        self.routing.peers_support_zone_changes = is_supported;
     }
 }

@@ -80,8 +80,7 @@ impl ShardState {
             && segment.seq != self.sessions.cold_lines(slot).tracking_by_direction[direction].isn
         {
             self.remember_syn(slot, segment, false);
-            if self.replication.peers_support_supplements
-                && self.reconnecting_syns.sharing_limit.try_acquire(self.clock)
+            if self.reconnecting_syns.sharing_limit.try_acquire(self.clock)
                 && self.replication.log_session(
                     &self.sessions,
                     &mut self.counters.replication,

@@ -26,11 +26,6 @@ pub(in crate::engine) enum Arrival {
 
 impl<'a> Router<'a> {
     #[inline]
-    pub(in crate::engine) fn may_change_zones(&self) -> bool {
-        self.routing.peers_support_zone_changes || !self.replication.is_enabled()
-    }
-
-    #[inline]
     pub(in crate::engine) fn paths(&self) -> PathSelector<'a> {
         PathSelector {
             routes: self.routes,
@@ -38,7 +33,6 @@ impl<'a> Router<'a> {
             virtual_addresses: &self.routing.virtual_addresses,
             uplinks: self.policy.as_deref().map_or(&[], Policy::uplinks),
             reply_port: None,
-            may_change_zones: self.may_change_zones(),
         }
     }
 

@@ -128,13 +128,11 @@ impl SessionSettings<'_> {
         }
     }
 
-    /// Records whether the policy replicates the session. An FTP data connection or ICMP query that some
-    /// node's release does not support stays local-only regardless. Returns true if the session was
-    /// local-only and is now replicated.
+    /// Records whether the policy replicates the session. The FTP data connections of a standalone node are
+    /// local-only regardless. Returns true if the session was local-only and is now replicated.
     pub(in crate::engine) fn set_replicated(&mut self, slot: SlotId, is_replicated: bool) -> bool {
-        let is_replicated = is_replicated
-            && self.may_replicate_child(slot)
-            && self.replication.may_replicate_icmp_query(self.sessions, slot);
+        let is_replicated =
+            is_replicated && (self.replication.is_enabled() || self.alg.parent_of(slot).is_none());
         let hot = self.sessions.hot_mut(slot);
         let was_replicated = hot.flags & hot_flag::NOT_REPLICATED == 0;
         hot.flags = if is_replicated {
@@ -143,14 +141,6 @@ impl SessionSettings<'_> {
             hot.flags | hot_flag::NOT_REPLICATED
         };
         is_replicated && !was_replicated
-    }
-
-    /// Returns false if the session is a child and some nodes run a release without cluster format 1, which
-    /// added child sessions. Such a session must not be replicated, because those nodes would treat it as an
-    /// ordinary session and deny it.
-    #[inline]
-    pub(super) fn may_replicate_child(&self, slot: SlotId) -> bool {
-        self.replication.peers_support_format_1() || self.alg.parent_of(slot).is_none()
     }
 
     /// Gives a session the rule that now permits it, and that rule's timeout unless it must wait for a packet (F7).

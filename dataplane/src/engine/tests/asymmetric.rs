@@ -248,7 +248,6 @@ fn restart_and_resync(c: &mut EngineCluster, policy: &str) {
 fn f7_resync_preserves_retained_timeout() {
     for owner_dies in [false, true] {
         let mut c = EngineCluster::new(2);
-        c.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_peers_support_format_1(true));
         c.node(1).connect(4000, 7000);
         c.replicate();
         c.wait_ms(11_000);

@@ -8,7 +8,6 @@ const AGGRESSIVE_AGEING: TablePressure = TablePressure {
     has_reached_low_watermark: true,
     is_clustered: false,
     fullest_peer_free_slots: None,
-    is_cluster_too_old_for_fair_share: false,
 };
 
 fn policy_with_ageing(extra: &str) -> String {

@@ -151,30 +151,20 @@ fn sessions_replicate_after_min_age() {
     assert_eq!(session_protocols(c.node(2)), [1, 6, 17]);
 }
 
-/// Fails if an ICMP timestamp session is replicated to a node that treats every ICMP query as an echo
-/// request. That node rejects the session, so the session tables would differ permanently.
+/// Fails if an ICMP timestamp session is not replicated, or is mistaken for a ping with the same identifier.
 #[test]
-fn echo_only_peer_receives_only_ping_sessions() {
-    for (has_echo_only_peer, expected_replicas) in [(true, 1), (false, 2)] {
-        let mut c = EngineCluster::new(2);
-        c.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_has_echo_only_peer(has_echo_only_peer));
-        let timestamp = ipv4(
-            CLIENT,
-            SERVER,
-            64,
-            proto::ICMP,
-            Some(2),
-            &[&[13, 0, 0, 0, 0, 7, 0, 1][..], &[0; 12]].concat(),
-        );
-        assert_eq!(c.node(1).verdict(OUT, timestamp), Verdict::Transmit(IN));
-        assert_eq!(c.node(1).verdict(OUT, echo(CLIENT, SERVER, false, 7)), Verdict::Transmit(IN));
-        c.replicate();
-        assert_eq!(c.session_counts(), [2, expected_replicas]);
-        let digests = [1, 2].map(|node| {
-            let (lab, mut digests) = (c.node(node), BucketDigests::default());
-            lab.engine.shard_state.inspector().collect_digests(0, 1_000, lab.now, &|_| 0, &mut digests);
-            digests
-        });
-        assert_eq!(digests[0].differing_buckets(&digests[1]).count(), 0);
-    }
+fn every_icmp_query_is_replicated() {
+    let mut c = EngineCluster::new(2);
+    let timestamp =
+        ipv4(CLIENT, SERVER, 64, proto::ICMP, Some(2), &[&[13, 0, 0, 0, 0, 7, 0, 1][..], &[0; 12]].concat());
+    assert_eq!(c.node(1).verdict(OUT, timestamp), Verdict::Transmit(IN));
+    assert_eq!(c.node(1).verdict(OUT, echo(CLIENT, SERVER, false, 7)), Verdict::Transmit(IN));
+    c.replicate();
+    assert_eq!(c.session_counts(), [2, 2]);
+    let digests = [1, 2].map(|node| {
+        let (lab, mut digests) = (c.node(node), BucketDigests::default());
+        lab.engine.shard_state.inspector().collect_digests(0, 1_000, lab.now, &|_| 0, &mut digests);
+        digests
+    });
+    assert_eq!(digests[0].differing_buckets(&digests[1]).count(), 0);
 }

@@ -54,25 +54,6 @@ impl ShardState {
         self.replication.is_enabled()
     }
 
-    /// Sets whether all nodes understand the records added after release 0.1.0. Until they do, those records
-    /// are not sent: an FTP data connection is lost if its node fails, and a joining node does not learn the
-    /// timeouts that sessions retain from earlier policies.
-    pub fn set_peers_support_format_1(&mut self, supported: bool) {
-        self.replication.set_peers_support_format_1(supported);
-    }
-
-    /// Sets whether any node treats every ICMP query as an echo request, as release 0.2.0 does. While one
-    /// does, sessions for other ICMP queries are not replicated: that node would store them under a different
-    /// key and could neither refresh nor delete them.
-    pub fn set_has_echo_only_peer(&mut self, has_echo_only_peer: bool) {
-        self.replication.set_icmp_echo_only_peer(has_echo_only_peer);
-    }
-
-    /// Returns true if all nodes understand the records added after release 0.1.0.
-    pub fn peers_support_format_1(&self) -> bool {
-        self.replication.peers_support_format_1()
-    }
-
     /// Installs a new view of which nodes are alive. Ownership is computed from the view, so a takeover
     /// modifies no session.
     pub fn set_cluster_view(&mut self, view: Arc<ClusterLivenessView>) {

@@ -17,11 +17,6 @@ use tidegate_rules::Action;
 const ADDRESS_WAIT_MS: u64 = 60_000;
 
 impl ShardState {
-    /// Sets whether restored sessions travel in a resync, instead of through the change log.
-    pub fn set_peers_support_restore_handover(&mut self, is_supported: bool) {
-        self.replication.peers_support_restore_handover = is_supported;
-    }
-
     /// Returns true if this node's resyncs include the saved session, whichever node owns it. With several peers, that
     /// also holds if one of them had it first, because interrupted transfers have left each with a different part.
     pub(super) fn is_being_handed_over(&self, slot: SlotId) -> bool {
@@ -115,7 +110,7 @@ impl ShardState {
             return false;
         };
         self.record_policy_decision(slot, &decision);
-        self.replication.add_restored_session(&self.sessions, &mut self.counters.replication, slot, now);
+        self.replication.add_restored_session(&self.sessions, slot);
         true
     }
 

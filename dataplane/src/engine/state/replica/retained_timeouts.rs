@@ -8,10 +8,10 @@ use crate::table::SlotId;
 
 impl ShardState {
     /// Returns the timeout that the session retains until its next packet, if the active policy specifies a
-    /// shorter one. Always returns `None` until all nodes support cluster format 1.
+    /// shorter one.
     pub fn retained_idle_timeout(&self, slot: SlotId) -> Option<RetainedIdleTimeout> {
         let (hot, cold) = (self.sessions.hot(slot), self.sessions.cold_lines(slot));
-        if !self.replication.peers_support_format_1() || !self.evaluator().needs_reevaluation(slot) {
+        if !self.evaluator().needs_reevaluation(slot) {
             return None;
         }
         let (timeout_ms, tuple) = (

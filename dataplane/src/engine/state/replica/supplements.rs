@@ -8,11 +8,6 @@ use crate::session::replica::SessionSupplement;
 use crate::table::SlotId;
 
 impl ShardState {
-    /// Sets whether all nodes understand session supplements and the displacement claim.
-    pub fn set_peers_support_supplements(&mut self, is_supported: bool) {
-        self.replication.peers_support_supplements = is_supported;
-    }
-
     /// Returns the supplement for the record of a session that has changed.
     #[inline]
     pub fn supplement_for_change(&self, slot: SlotId) -> Option<SessionSupplement> {
@@ -25,7 +20,7 @@ impl ShardState {
         slot: SlotId,
         receiver: NodeIncarnation,
     ) -> Option<SessionSupplement> {
-        let view = self.cluster_view.as_deref().filter(|_| self.replication.peers_support_supplements)?;
+        let view = self.cluster_view.as_deref()?;
         self.replication
             .counts_to_pass_on(&self.sessions, view, slot, receiver)
             .map(SessionSupplement::InheritedCounts)

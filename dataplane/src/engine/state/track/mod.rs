@@ -62,7 +62,7 @@ impl Tracker<'_> {
         }
         if cold.packets_by_direction[direction] <= 2
             && ctx.tuple.protocol == proto::UDP
-            && self.replication.peers_support_supplements
+            && self.replication.is_enabled()
         {
             self.replicate_second_packet(slot, direction);
         }

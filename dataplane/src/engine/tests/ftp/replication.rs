@@ -6,9 +6,7 @@ use crate::session::replica::PinholeRecord;
 use crate::table::SlotId;
 
 fn ftp_cluster(n: u16) -> EngineCluster {
-    let mut cluster = EngineCluster::with_policy(n, CONTROL_ONLY_POLICY);
-    cluster.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_peers_support_format_1(true));
-    cluster
+    EngineCluster::with_policy(n, CONTROL_ONLY_POLICY)
 }
 
 /// Returns the pinhole records that node 1 would send to its peers.
@@ -106,26 +104,11 @@ fn j12_announcement_is_parsed_after_lines_bypass_node() {
     }
 }
 
-/// Fails if pinholes or child sessions are replicated while an older member would mistake them for ordinary
-/// sessions.
-#[test]
-fn j12_old_cluster_format_disables_alg_replication() {
-    let mut cluster = ftp_cluster(2);
-    cluster.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_peers_support_format_1(false));
-    let mut control = ControlConnection::open(cluster.node(1), 4000);
-    control.send_from_client(cluster.node(1), PORT_COMMAND);
-    assert_eq!(pinhole_records(&mut cluster), []);
-    assert_eq!(cluster.node(1).verdict(IN, syn(SERVER, 20, CLIENT, 50_000)), Verdict::Transmit(OUT));
-    cluster.wait_ms(2_000);
-    assert_eq!(cluster.session_counts(), [2, 1]);
-}
-
 /// Fails if the control session expires on its owner while another node forwards the transfer.
 #[test]
 fn j12_transfer_on_peer_keeps_control_session() {
     let mut cluster =
         EngineCluster::with_policy(2, &format!("{CONTROL_ONLY_POLICY}\n[timeouts]\ntcp = 10\n"));
-    cluster.nodes.iter_mut().for_each(|lab| lab.engine.shard_state.set_peers_support_format_1(true));
     let mut control = ControlConnection::open(cluster.node(1), 4000);
     control.send_from_client(cluster.node(1), PORT_COMMAND);
     replicate_with_pinholes(&mut cluster);

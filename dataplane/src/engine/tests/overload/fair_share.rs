@@ -150,18 +150,3 @@ fn policy_can_switch_fair_share_off() {
     lab.set_policy(&policy_with(FAIR_SHARE_OFF));
     assert_eq!(lab.open_steadily(|n| busy_flow(889 + n)), (1000 - 889, DropReason::TableFull));
 }
-
-#[test]
-fn fair_share_waits_for_cluster_format() {
-    // Fails if fair share applies before the cluster can switch it off, or does not start after the upgrade.
-    let mut lab = overload_lab(&policy_with(""), 1000);
-    let too_old = TablePressure { is_cluster_too_old_for_fair_share: true, ..TablePressure::default() };
-    lab.engine.shard_state.set_table_pressure(too_old);
-    for n in 0..950 {
-        lab.wait_ms(10);
-        assert_eq!(lab.open_flow(&busy_flow(n)), Ok(()), "{n}");
-    }
-    lab.engine.shard_state.set_table_pressure(TablePressure::default());
-    lab.wait_ms(2_000);
-    assert_eq!(lab.open_flow(&busy_flow(950)), Err(DropReason::FairShare));
-}

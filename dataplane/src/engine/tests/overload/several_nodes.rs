@@ -7,10 +7,7 @@ use crate::table::SlotId;
 
 fn cluster(nodes: u16, tables: &str) -> EngineCluster {
     let mut c = EngineCluster::with_policy(nodes, &policy_with(tables));
-    for lab in &mut c.nodes {
-        set_gateway_routes(lab);
-        lab.engine.shard_state.set_peers_support_supplements(true);
-    }
+    c.nodes.iter_mut().for_each(set_gateway_routes);
     c.wait_ms(10);
     c
 }

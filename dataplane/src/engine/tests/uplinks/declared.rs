@@ -158,25 +158,22 @@ fn lossy_primary_line_ignores_keep_sessions() {
     site.assert_forwards(&flow);
 }
 
-// Fails if a new `keep_sessions` waits for the next failback, or if release 0.6.0 receives a reason that it rejects.
+// Fails if a new `keep_sessions` waits for the next failback, or if peers receive another end reason.
 #[test]
-fn excluded_session_ends_with_a_reason_that_peers_know() {
-    for (has_format_9, sent) in [(false, EndReason::Denied), (true, EndReason::PathChanged)] {
-        let mut site = Site::pair(TwoZones, &(uplink_tables("tcp") + GROUP_NAT));
-        let flow = open_and_prefer_other(&mut site, [ProviderB, ProviderA]);
-        site.wait_ms(AFTER_GRACE_MS);
-        site.assert_forwards(&flow);
-        let lab = site.active();
-        lab.engine.shard_state.set_peers_support_supplements(has_format_9);
-        lab.set_policy(&[BASE_POLICY, GROUP_NAT, &uplink_tables("none")].concat());
-        lab.wait_ms(AFTER_GRACE_MS);
-        let counters = lab.engine.shard_state.counters();
-        assert_eq!(
-            (counters.sessions_ended_by_reason[EndReason::PathChanged as usize], counters.resets_sent),
-            (1, 2)
-        );
-        assert!(
-            matches!(site.cluster.read_records(1, 2).last(), Some(ReplicationRecord::Deletion(it)) if it.reason == sent)
-        );
-    }
+fn excluded_session_ends_as_path_changed() {
+    let mut site = Site::pair(TwoZones, &(uplink_tables("tcp") + GROUP_NAT));
+    let flow = open_and_prefer_other(&mut site, [ProviderB, ProviderA]);
+    site.wait_ms(AFTER_GRACE_MS);
+    site.assert_forwards(&flow);
+    let lab = site.active();
+    lab.set_policy(&[BASE_POLICY, GROUP_NAT, &uplink_tables("none")].concat());
+    lab.wait_ms(AFTER_GRACE_MS);
+    let counters = lab.engine.shard_state.counters();
+    assert_eq!(
+        (counters.sessions_ended_by_reason[EndReason::PathChanged as usize], counters.resets_sent),
+        (1, 2)
+    );
+    assert!(
+        matches!(site.cluster.read_records(1, 2).last(), Some(ReplicationRecord::Deletion(it)) if it.reason == EndReason::PathChanged)
+    );
 }

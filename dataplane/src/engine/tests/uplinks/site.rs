@@ -77,7 +77,6 @@ impl Site {
             active_groups.push(groups);
             if node_count > 1 {
                 lab.engine.enable_replication(ReplicationConfig::default()).unwrap();
-                lab.engine.shard_state.set_peers_support_zone_changes(true);
                 cluster.set_view(node, &[1, 2]);
             }
         }

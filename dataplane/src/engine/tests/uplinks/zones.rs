@@ -134,17 +134,6 @@ fn session_never_leaves_tunnel() {
     }
 }
 
-#[test]
-fn older_cluster_keeps_sessions_in_their_zone() {
-    let (mut site, flow) = pair_with_flow(NO_NAT, Lan, outbound(V4, proto::TCP, 4000));
-    site.active().engine.shard_state.set_peers_support_zone_changes(false);
-    site.set_routes(&[ProviderB], &[]);
-    assert_eq!(site.request(&flow), Err(DropReason::ZoneMismatch));
-    site.wait_ms(AFTER_GRACE_MS);
-    site.set_routes(&[ProviderB], &[ProviderA]);
-    site.assert_forwards(&flow);
-}
-
 // Fails if a reply alone takes a port forward to a provider that may not accept its address.
 #[test]
 fn port_forward_moves_only_with_its_client() {
