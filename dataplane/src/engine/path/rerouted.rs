@@ -29,7 +29,7 @@ impl PathSelector<'_> {
         let can_restart: bool = permission != Permission::Denied
             && (source.is_some()
                 || may_follow && flow.scope() == RouteScope::Default && !has_lost_private_line);
-        if let Some(own) = self.hop_between_uplinks(flow, hops, best) {
+        if let Some(own) = self.hop_between_uplinks(flow, best) {
             let is_best_down: bool = self.declared(best).is_some()
                 && !self.routes.is_uplink_up(best, flow.key.dst)
                 && (hops.is_default || flow.is_answered);
@@ -74,12 +74,7 @@ impl PathSelector<'_> {
     }
 
     /// Returns the session's own uplink, if it still has a route to the destination and `best` is another uplink.
-    fn hop_between_uplinks<'h>(
-        &'h self,
-        flow: &Flow<'_>,
-        hops: OfferedHops<'h>,
-        best: &NextHop,
-    ) -> Option<&'h NextHop> {
+    fn hop_between_uplinks(&self, flow: &Flow<'_>, best: &NextHop) -> Option<&NextHop> {
         if flow.direction == Direction::Reply || !self.routes.is_uplink(best, flow.key.dst) {
             return None;
         }

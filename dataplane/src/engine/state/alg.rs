@@ -13,7 +13,7 @@ use crate::session::{Direction, EndReason, State};
 use crate::table::SlotId;
 use crate::time::Now;
 use std::sync::Arc;
-use tidegate_rules::{Action, Flow, PolicyDecision, SetupAck, TimedRules};
+use tidegate_rules::{Action, Flow, PolicyDecision, TimedRules};
 
 impl ShardState {
     /// Shares the FTP ALG state with the node's other engines. Call this before the first packet.
