@@ -1,9 +1,8 @@
 //! Wire format of heartbeats: small fixed-layout packets that announce that a node incarnation is alive and
 //! list the peers whose heartbeats it receives.
 //!
-//! Version 1 has no fields other than those in the table. From version 2, which is used from cluster format
-//! 1, further fields may precede the authentication tag. Readers skip unknown fields, so that a node with a
-//! newer release never appears dead.
+//! Further fields may precede the authentication tag. Readers skip unknown fields, so that a node with a newer
+//! release never appears dead.
 //!
 //! | bytes | field (little endian) |
 //! |---|---|
@@ -18,30 +17,27 @@
 //! | 12 | sessions owned, slots used, capacity |
 //! | 8 | digest of the cluster view |
 //! | 9 each | peer entries: node number, incarnation, age in ms, flags (in sync, mutually reachable, owed restored sessions) |
-//! | 8 | since format 1: time of the newest known event, in Unix ms |
-//! | 1 | since format 1: number of group advertisements |
-//! | 14 each | since format 1: group, claim number, active node (number, incarnation), reason and manual flag, priority, health penalty |
-//! | 8 | added later in format 1: heartbeat interval and detection time of the sender's policy, in ms |
-//! | 4 | since release 0.4.0: newest policy revision known to be committed |
-//! | 1 | since format 8: number of forwarding advertisements |
-//! | 17 each | since format 8: node number, and the fields of [`ForwardingAdvert`] |
+//! | 8 | time of the newest known event, in Unix ms |
+//! | 1 | number of group advertisements |
+//! | 14 each | group, claim number, active node (number, incarnation), reason and manual flag, priority, health penalty |
+//! | 8 | heartbeat interval and detection time of the sender's policy, in ms |
+//! | 4 | newest policy revision known to be committed |
+//! | 1 | number of forwarding advertisements |
+//! | 17 each | node number, and the fields of [`ForwardingAdvert`] |
 //! | 16 | authentication tag |
 //!
 //! The code that holds the keys computes and verifies the tag. This module only encodes and decodes, and does
 //! not allocate.
 
-use crate::format::Format;
 use crate::forwarding_advert::{FORWARDING_ADVERT_BYTES, ForwardingAdvert};
 use crate::groups::{ADVERT_BYTES, GroupAdvert};
 use arrayvec::ArrayVec;
 use tidegate_dataplane::group::GROUPS_MAX;
 use tidegate_dataplane::session::owner::{NODES_MAX, NodeIncarnation};
 
-/// Heartbeat version in cluster format 0. The packet length must match the contents exactly.
-const HEARTBEAT_VERSION_EXACT_LENGTH: u8 = 1;
-/// Heartbeat version from cluster format 1. The packet may be longer than its known fields: new fields are
-/// added before the authentication tag, and existing fields never move.
-const HEARTBEAT_VERSION_EXTENSIBLE: u8 = 2;
+/// New fields do not change the version. They are added before the authentication tag, and existing fields never
+/// move.
+const HEARTBEAT_VERSION: u8 = 2;
 /// Length of the fixed fields before the peer list, in bytes.
 const HEADER_BYTES: usize = 46;
 /// Length of one entry in the peer list, in bytes.
@@ -109,7 +105,7 @@ pub struct Heartbeat {
     pub latest_journal_event_unix_ms: u64,
     /// Redundancy group advertisements.
     pub group_adverts: ArrayVec<GroupAdvert, GROUPS_MAX>,
-    /// Heartbeat timers of the sender's policy. `None` from older releases.
+    /// Heartbeat timers of the sender's policy, if it advertises them.
     pub timers: Option<HeartbeatTimers>,
     /// Newest policy revision that the sender knows to be committed. 0 if there is none or it is not
     /// advertised.
@@ -138,7 +134,7 @@ pub struct SeenPeer {
     pub in_sync: bool,
     /// Whether the peer reported that it also receives the sender's heartbeats.
     pub mutually_reachable: bool,
-    /// Whether the sender has saved or restored sessions that the peer has yet to receive. Not sent below format 11.
+    /// Whether the sender has saved or restored sessions that the peer has yet to receive.
     pub is_owed_restored_sessions: bool,
 }
 
@@ -175,25 +171,15 @@ impl Heartbeat {
         }
     }
 
-    /// Encodes the heartbeat for the cluster format `format`, omitting the fields that this format lacks.
-    /// Returns the packet length, including the authentication tag at the end, which the caller must fill in.
-    pub fn encode(
-        &self,
-        header: HeartbeatHeader,
-        format: Format,
-        buffer: &mut [u8; MAX_SENT_HEARTBEAT_BYTES],
-    ) -> usize {
-        let version = if format == Format::FIRST {
-            HEARTBEAT_VERSION_EXACT_LENGTH
-        } else {
-            HEARTBEAT_VERSION_EXTENSIBLE
-        };
+    /// Encodes the heartbeat. Returns the packet length, including the authentication tag at the end, which the
+    /// caller must fill in.
+    pub fn encode(&self, header: HeartbeatHeader, buffer: &mut [u8; MAX_SENT_HEARTBEAT_BYTES]) -> usize {
         let mut at = 0;
         let mut put = |bytes: &[u8]| {
             buffer[at..at + bytes.len()].copy_from_slice(bytes);
             at += bytes.len();
         };
-        put(&[version, header.path_index]);
+        put(&[HEARTBEAT_VERSION, header.path_index]);
         put(&self.sender.node.to_le_bytes());
         put(&header.key_id.to_le_bytes());
         put(&self.sender.incarnation.to_le_bytes());
@@ -210,25 +196,20 @@ impl Heartbeat {
             put(&peer.incarnation.node.to_le_bytes());
             put(&peer.incarnation.incarnation.to_le_bytes());
             put(&peer.last_heartbeat_age_ms.to_le_bytes());
-            let is_owed = peer.is_owed_restored_sessions && format >= Format::FIRST_WITH_RESTORE_HANDOVER;
             put(&[flag_if(peer.in_sync, FLAG_IN_SYNC)
-                | flag_if(is_owed, FLAG_OWED_RESTORED_SESSIONS)
+                | flag_if(peer.is_owed_restored_sessions, FLAG_OWED_RESTORED_SESSIONS)
                 | flag_if(peer.mutually_reachable, FLAG_MUTUALLY_REACHABLE)]);
         }
-        if version != HEARTBEAT_VERSION_EXACT_LENGTH {
-            put(&self.latest_journal_event_unix_ms.to_le_bytes());
-            put(&[self.group_adverts.len() as u8]);
-            self.group_adverts.iter().for_each(|advert| put(&advert.to_bytes()));
-            let HeartbeatTimers { interval_ms, detection_ms } =
-                self.timers.unwrap_or(HeartbeatTimers { interval_ms: 0, detection_ms: 0 });
-            put(&interval_ms.to_le_bytes());
-            put(&detection_ms.to_le_bytes());
-            put(&self.policy_revision.to_le_bytes());
-        }
-        if format >= Format::FIRST_WITH_FORWARDING_ADVERTS {
-            put(&[self.forwarding_adverts.len() as u8]);
-            self.forwarding_adverts.iter().for_each(|(node, advert)| put(&advert.to_bytes(*node)));
-        }
+        put(&self.latest_journal_event_unix_ms.to_le_bytes());
+        put(&[self.group_adverts.len() as u8]);
+        self.group_adverts.iter().for_each(|advert| put(&advert.to_bytes()));
+        let HeartbeatTimers { interval_ms, detection_ms } =
+            self.timers.unwrap_or(HeartbeatTimers { interval_ms: 0, detection_ms: 0 });
+        put(&interval_ms.to_le_bytes());
+        put(&detection_ms.to_le_bytes());
+        put(&self.policy_revision.to_le_bytes());
+        put(&[self.forwarding_adverts.len() as u8]);
+        self.forwarding_adverts.iter().for_each(|(node, advert)| put(&advert.to_bytes(*node)));
         at + AUTH_TAG_BYTES
     }
 
@@ -239,13 +220,10 @@ impl Heartbeat {
         if bytes.len() < HEADER_BYTES + AUTH_TAG_BYTES || bytes.len() > MAX_RECEIVED_HEARTBEAT_BYTES {
             return Err(length_error);
         }
-        let known_length = HEADER_BYTES + usize::from(bytes[25]) * PEER_ENTRY_BYTES + AUTH_TAG_BYTES;
-        let fits = match bytes[0] {
-            0 => return Err(HeartbeatError::UnknownVersion(0)),
-            HEARTBEAT_VERSION_EXACT_LENGTH => bytes.len() == known_length,
-            HEARTBEAT_VERSION_EXTENSIBLE.. => bytes.len() >= known_length,
-        };
-        if !fits {
+        if bytes[0] == 0 {
+            return Err(HeartbeatError::UnknownVersion(0));
+        }
+        if bytes.len() < HEADER_BYTES + usize::from(bytes[25]) * PEER_ENTRY_BYTES + AUTH_TAG_BYTES {
             return Err(length_error);
         }
         if usize::from(bytes[1]) >= MAX_HEARTBEAT_PATHS {
@@ -293,7 +271,7 @@ impl Heartbeat {
         }
         let (in_sync, workers_ok) = (flags & FLAG_IN_SYNC != 0, flags & FLAG_WORKERS_OK != 0);
         let sender = NodeIncarnation { node, incarnation };
-        // Exclude the tag, so that fields that an older release omits read as 0.
+        // Exclude the tag, so that missing fields read as 0.
         reader.0 = reader.0.get(..reader.0.len() - AUTH_TAG_BYTES).unwrap_or_default();
         let latest_journal_event_unix_ms = reader.read_u64();
         let group_adverts = read_group_adverts(&mut reader)?;
@@ -413,7 +391,7 @@ mod tests {
             last_heartbeat_age_ms: n * 100,
             in_sync: n.is_multiple_of(2),
             mutually_reachable: n.is_multiple_of(3),
-            is_owed_restored_sessions: false,
+            is_owed_restored_sessions: n % 4 == 1,
         };
         let advert = |n: u8| {
             let winning_claim = ActiveNodeClaim {
@@ -456,36 +434,15 @@ mod tests {
         few_peers.seen_peers.truncate(2);
         (few_peers.in_sync, few_peers.workers_ok) = (false, true);
         for heartbeat in [full_heartbeat(), few_peers] {
-            for format in [Format::FIRST, Format::NEWEST] {
-                let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-                let length = heartbeat.encode(HEADER, format, &mut bytes);
-                assert_eq!(Heartbeat::parse_header(&bytes[..length]), Ok((300, HEADER)));
-                // Format 0 carries neither groups nor the fields added later.
-                let (latest_journal_event_unix_ms, group_adverts, timers, policy_revision) = match format {
-                    Format::FIRST => (0, ArrayVec::new(), None, 0),
-                    _ => (
-                        heartbeat.latest_journal_event_unix_ms,
-                        heartbeat.group_adverts.clone(),
-                        heartbeat.timers,
-                        heartbeat.policy_revision,
-                    ),
-                };
-                assert_eq!(
-                    Heartbeat::decode(&bytes[..length]),
-                    Ok(Heartbeat {
-                        latest_journal_event_unix_ms,
-                        group_adverts,
-                        timers,
-                        policy_revision,
-                        ..heartbeat.clone()
-                    })
-                );
-            }
+            let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
+            let length = heartbeat.encode(HEADER, &mut bytes);
+            assert_eq!(Heartbeat::parse_header(&bytes[..length]), Ok((300, HEADER)));
+            assert_eq!(Heartbeat::decode(&bytes[..length]), Ok(heartbeat));
         }
     }
 
     #[test]
-    fn forwarding_adverts_need_format_8() {
+    fn forwarding_adverts_round_trip() {
         let advert = ForwardingAdvert {
             missing_default_routes: 2,
             minor_failures: 5,
@@ -499,11 +456,25 @@ mod tests {
         };
         let forwarding_adverts = (300..).take(NODES_MAX).map(|node| (node, advert)).collect();
         let sent = Heartbeat { forwarding_adverts, ..full_heartbeat() };
-        for (format, received) in [(Format(7), full_heartbeat()), (Format(8), sent.clone())] {
-            let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-            let length = sent.encode(HEADER, format, &mut bytes);
-            assert_eq!(Heartbeat::decode(&bytes[..length]), Ok(received));
-        }
+        let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
+        let length = sent.encode(HEADER, &mut bytes);
+        assert_eq!(Heartbeat::decode(&bytes[..length]), Ok(sent));
+    }
+
+    /// Fails if the sender of a shorter heartbeat appears dead, or if its tag is taken for a field.
+    #[test]
+    fn missing_fields_are_empty() {
+        let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
+        full_heartbeat().encode(HEADER, &mut bytes);
+        let short = [&bytes[..HEADER_BYTES + NODES_MAX * PEER_ENTRY_BYTES], &[0xee; AUTH_TAG_BYTES]].concat();
+        let expected = Heartbeat {
+            latest_journal_event_unix_ms: 0,
+            group_adverts: ArrayVec::new(),
+            timers: None,
+            policy_revision: 0,
+            ..full_heartbeat()
+        };
+        assert_eq!(Heartbeat::decode(&short), Ok(expected));
     }
 
     #[test]
@@ -512,7 +483,7 @@ mod tests {
         // appear dead.
         let heartbeat = full_heartbeat();
         let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-        let length = heartbeat.encode(HEADER, Format::NEWEST, &mut bytes);
+        let length = heartbeat.encode(HEADER, &mut bytes);
         let (known, tag) = bytes[..length].split_at(length - AUTH_TAG_BYTES);
         let mut extended = [known, &[0xee; 40], tag].concat();
         assert_eq!(Heartbeat::decode(&extended), Ok(heartbeat.clone()));
@@ -528,12 +499,11 @@ mod tests {
     #[test]
     fn invalid_heartbeats_are_rejected() {
         let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-        let length = full_heartbeat().encode(HEADER, Format::FIRST, &mut bytes);
-        // Any wrong length is rejected, as is an invalid version.
-        for short in 0..length {
+        let length = full_heartbeat().encode(HEADER, &mut bytes);
+        // A packet without room for its peer list is rejected, as is an invalid version.
+        for short in 0..HEADER_BYTES + NODES_MAX * PEER_ENTRY_BYTES + AUTH_TAG_BYTES {
             assert!(Heartbeat::decode(&bytes[..short]).is_err(), "{short}");
         }
-        assert!(Heartbeat::decode(&[&bytes[..length], &[0]].concat()).is_err());
         let decode_with_byte = |at: usize, value: u8| {
             let mut changed = bytes;
             changed[at] = value;

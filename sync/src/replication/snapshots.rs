@@ -249,15 +249,9 @@ fn add_heartbeats(snapshot: &mut Snapshot) {
         .into_iter()
         .collect(),
     };
-    for format in [Format(0), Format(1), Format(6)] {
-        let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-        let length = heartbeat.encode(
-            HeartbeatHeader { path_index: 14, key_id: 15, sequence: 16 },
-            format,
-            &mut bytes,
-        );
-        snapshot.add_bytes(format!("heartbeat in format {format}"), &bytes[..length]);
-    }
+    let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
+    let length = heartbeat.encode(HeartbeatHeader { path_index: 14, key_id: 15, sequence: 16 }, &mut bytes);
+    snapshot.add_bytes("heartbeat", &bytes[..length]);
 }
 
 #[test]

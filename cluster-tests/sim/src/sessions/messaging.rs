@@ -36,12 +36,12 @@ impl SessionWorld {
     }
 
     pub(super) fn send_heartbeats(&mut self, node_index: usize) {
-        let (now, format) = (self.time.now, self.plan.format);
+        let now = self.time.now;
         let Some(node) = self.unpaused_node(node_index) else { return };
         let clock = node.clock(now);
         let peers: Vec<NodeIncarnation> = node.peer_links.peer_incarnations.values().copied().collect();
         let heartbeats: Vec<_> =
-            peers.iter().map(|to| (*to, node.peer_links.build_heartbeat(*to, format, clock))).collect();
+            peers.iter().map(|to| (*to, node.peer_links.build_heartbeat(*to, clock))).collect();
         for (to, bytes) in heartbeats {
             let to = usize::from(to.node) - 1;
             for (delay, corrupted) in self.net.send_datagram(node_index, to, &mut self.rng, &mut self.counts)

@@ -11,7 +11,6 @@ use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::Now;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::coordinator::{
     CoordinatorCommand, CoordinatorConfig, CoordinatorEvent, Departure, ReplicationCoordinator,
 };
@@ -465,7 +464,7 @@ impl PeerLinks {
     }
 
     /// Builds a heartbeat for the peer `to`, authenticated with their shared key.
-    pub(super) fn build_heartbeat(&mut self, to: NodeIncarnation, format: Format, now: Now) -> Vec<u8> {
+    pub(super) fn build_heartbeat(&mut self, to: NodeIncarnation, now: Now) -> Vec<u8> {
         self.heartbeat_seq += 1;
         let mut heartbeat = Heartbeat { workers_ok: true, ..Heartbeat::new(self.local) };
         self.coordinator.fill_heartbeat(&mut heartbeat, now);
@@ -474,11 +473,8 @@ impl PeerLinks {
         }
         let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
         let path_index = (self.heartbeat_seq % MAX_HEARTBEAT_PATHS as u64 % 2) as u8;
-        let length = heartbeat.encode(
-            HeartbeatHeader { path_index, key_id: 0, sequence: self.heartbeat_seq },
-            format,
-            &mut bytes,
-        );
+        let length = heartbeat
+            .encode(HeartbeatHeader { path_index, key_id: 0, sequence: self.heartbeat_seq }, &mut bytes);
         let mut bytes = bytes[..length].to_vec();
         let tag = auth_tag(self.local, to, &bytes[..length - AUTH_TAG_BYTES]);
         bytes[length - AUTH_TAG_BYTES..].copy_from_slice(&tag);

@@ -2,19 +2,15 @@
 
 use tidegate_sync::cluster::Role;
 use tidegate_sync_net::cluster::{LocalClusterMember, MembershipState};
-use tidegate_sync_net::replicate::WITNESS_HEARTBEAT_MIN_FORMAT;
 
-/// Returns the ids of the nodes and of the witnesses. The witness list is empty if the cluster format
-/// predates witness heartbeats.
+/// Returns the ids of the nodes and of the witnesses.
 pub(super) fn node_and_witness_ids(cluster: &LocalClusterMember) -> (Vec<u16>, Vec<u16>) {
     let state = cluster.subscribe_state().borrow().clone();
     let ids_with_role = |role: Role| {
         let matching = state.members.iter().filter(move |(_, m)| m.role == role);
         matching.filter_map(|(id, _)| u16::try_from(id.0).ok()).collect()
     };
-    let witnesses =
-        if state.format >= WITNESS_HEARTBEAT_MIN_FORMAT { ids_with_role(Role::Witness) } else { Vec::new() };
-    (ids_with_role(Role::Node), witnesses)
+    (ids_with_role(Role::Node), ids_with_role(Role::Witness))
 }
 
 /// Returns true if a member in this state takes part in heartbeats and replication.

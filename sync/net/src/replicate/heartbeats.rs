@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tidegate_dataplane::session::owner::NodeIncarnation;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::heartbeat::{
     Heartbeat, HeartbeatHeader, MAX_RECEIVED_HEARTBEAT_BYTES, MAX_SENT_HEARTBEAT_BYTES, ReplayFilter,
 };
@@ -168,7 +167,6 @@ impl HeartbeatThread {
 
     fn send_to_peers(&mut self, sockets: &[UdpSocket]) {
         self.last_sent_sequence += 1;
-        let cluster_format = self.transport.local_member.cluster_state.borrow().format;
         let impairments = &self.transport.local_member.options.impairments;
         let mut transmit =
             |socket: usize, to: SocketAddr, packet: &[u8]| match impairments.outbound_verdict(to.ip()) {
@@ -182,13 +180,7 @@ impl HeartbeatThread {
                 }
             };
         for peer in &self.keys.send_keys {
-            send_on_paths(
-                peer,
-                &self.outgoing_heartbeat,
-                cluster_format,
-                self.last_sent_sequence,
-                &mut transmit,
-            );
+            send_on_paths(peer, &self.outgoing_heartbeat, self.last_sent_sequence, &mut transmit);
         }
     }
 
@@ -259,17 +251,13 @@ impl HeartbeatThread {
 fn send_on_paths(
     peer: &SendKey,
     heartbeat: &Heartbeat,
-    cluster_format: Format,
     sequence: u64,
     transmit: &mut impl FnMut(usize, SocketAddr, &[u8]) -> bool,
 ) {
     let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
     for (socket, to, path) in &peer.heartbeat_paths {
-        let length = heartbeat.encode(
-            HeartbeatHeader { path_index: *path, key_id: peer.mac_key.key_id, sequence },
-            cluster_format,
-            &mut bytes,
-        );
+        let length = heartbeat
+            .encode(HeartbeatHeader { path_index: *path, key_id: peer.mac_key.key_id, sequence }, &mut bytes);
         peer.mac_key.sign(&mut bytes[..length]);
         match transmit(*socket, *to, &bytes[..length]) {
             true => increment(&peer.counters.heartbeats_sent),

@@ -6,7 +6,6 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::{Now, UptimeClock};
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::frame::{FRAME_HEADER_BYTES, MAX_BODY_BYTES};
 use tidegate_sync::replication::heartbeat::Heartbeat;
 use tokio::sync::mpsc;
@@ -23,9 +22,6 @@ pub const BATCH_QUEUE_CAPACITY: usize = 32;
 /// Capacity of the acknowledgement send queue, in messages. When the queue is full, the sender must retry
 /// later.
 pub const ACK_QUEUE_CAPACITY: usize = 1_024;
-
-/// The first cluster format in which witnesses take part in heartbeats.
-pub const WITNESS_HEARTBEAT_MIN_FORMAT: Format = Format(1);
 
 /// This node's replication settings.
 #[derive(Clone, Debug)]

@@ -21,8 +21,7 @@ const SAMPLE_HEARTBEATS_MIN: u64 = 20;
 const TRAFFIC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A link that receives less in one such interval saturates no network.
 const QUIET_BYTES_MAX: u64 = 1_000;
-/// The time between moves doubles within this range, because each move costs a resync, and a peer of release 0.8.0
-/// does not follow.
+/// The time between moves doubles within this range, because each move costs a resync.
 const MOVE_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
 /// Watches the paths from one peer. It outlives the links, which a lossy network can break.

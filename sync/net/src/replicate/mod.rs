@@ -35,6 +35,6 @@ pub use counters::{HeartbeatPathStats, PeerTransportStats, TransportStats};
 pub use interfaces::{
     ACK_QUEUE_CAPACITY, BATCH_QUEUE_CAPACITY, FrameReceiver, FrameSender, HEARTBEATS_PER_INTERVAL,
     HeartbeatHandler, LinkObserver, LinkReceivers, MAX_ACK_BYTES, MAX_BATCH_BYTES, MAX_RECORD_STREAMS,
-    PeerLink, ReplicationTransportConfig, TransportCallbacks, WITNESS_HEARTBEAT_MIN_FORMAT,
+    PeerLink, ReplicationTransportConfig, TransportCallbacks,
 };
 pub use transport::{ReplicationStartError, ReplicationTransport};

@@ -2,7 +2,7 @@
 
 use super::counters::{HeartbeatSocketCounters, PeerCounters, PeerTransportStats, TransportStats};
 use super::greeting::Greeting;
-use super::interfaces::{LinkObserver, ReplicationTransportConfig, WITNESS_HEARTBEAT_MIN_FORMAT};
+use super::interfaces::{LinkObserver, ReplicationTransportConfig};
 use super::keys::KeyRing;
 use crate::member::peer::PeerDialState;
 use crate::member::shared::SharedMemberState;
@@ -177,18 +177,14 @@ impl SharedTransportState {
     }
 
     /// Returns the members that this node should have links to, or none if this node was removed or fenced.
-    /// From cluster format [`WITNESS_HEARTBEAT_MIN_FORMAT`] on, firewall nodes also link to witnesses. Witnesses
-    /// never link to each other. Members whose ID does not fit in 16 bits are omitted.
+    /// Witnesses never link to each other. Members whose ID does not fit in 16 bits are omitted.
     pub(crate) fn members_to_link(&self) -> BTreeMap<NodeId, Member> {
-        let links_to_witnesses = self.local_member.cluster_state.borrow().format
-            >= WITNESS_HEARTBEAT_MIN_FORMAT
-            && self.local_member.role == Role::Node;
         let mut linked_members = match self.local_member.is_member() {
             true => self.local_member.known_members(),
             false => BTreeMap::new(),
         };
         linked_members.retain(|id, member| {
-            let needs_link = member.role == Role::Node || links_to_witnesses;
+            let needs_link = member.role == Role::Node || self.local_member.role == Role::Node;
             *id != self.local_member.id && needs_link && u16::try_from(id.0).is_ok()
         });
         linked_members
