@@ -12,9 +12,9 @@ pub struct ForwardingAdvert {
     pub essential_ports_down: u8,
     /// Number of usable default routes, counted by interface and address family.
     pub default_routes: u8,
-    /// Number of address families for which only other nodes have a default route. It is 0 below format 9.
+    /// Number of address families for which only other nodes have a default route.
     pub missing_default_routes: u8,
-    /// Number of failed monitors that concern a spare uplink or are only remembered. It is 0 below format 9.
+    /// Number of failed monitors that concern a spare uplink or are only remembered.
     pub minor_failures: u8,
     /// Number of peers with which replication fails, whichever side has detected it.
     pub failed_replication_links: u8,

@@ -4,7 +4,7 @@ use super::check::{Violation, newest_revision};
 use super::node::RaftSimNode;
 use super::rng::Rng;
 use super::world::{RaftSimEvent, RaftWorld, SimPacket};
-use crate::requests::{Joiner, RequestKind, SimRequest, new_proposal, wall_clock_ms};
+use crate::requests::{Joiner, RequestKind, SimRequest, new_proposal};
 use tidegate_sync::cluster::{
     ClusterState, Command, ConfirmTimeout, NodeId, Outcome, ProposalRefusal, Role, StoreId, TokenId,
 };
@@ -54,14 +54,9 @@ impl RaftWorld {
     }
 
     fn build_command(&mut self, kind: RequestKind, node: NodeId) -> Option<Command> {
-        let sim_node = self.nodes.get(&node)?;
-        let (state, now_ms) = (sim_node.state()?, wall_clock_ms(sim_node, self.time.now));
+        let state = self.nodes.get(&node)?.state()?;
         let base = state.policy.active_revision().map_or(0, |r| r.number);
-        let random_timeout = |rng: &mut Rng| {
-            let timeout_ms = rng.range(50, 1_000);
-            // Include the wall-clock deadline, as a member of release 0.1.0 does.
-            ConfirmTimeout { remaining_ms: timeout_ms, deadline_unix_ms: now_ms + timeout_ms }
-        };
+        let random_timeout = |rng: &mut Rng| ConfirmTimeout::from_ms(rng.range(50, 1_000));
         Some(match kind {
             RequestKind::Apply { confirm } => {
                 let text = format!("policy {:016x}", self.rng.next()).into();

@@ -80,7 +80,7 @@ pub(super) fn new_proposal(rng: &mut Rng, node: &RaftSimNode, now: u64, command:
 }
 
 /// Returns the node's wall clock, in Unix milliseconds.
-pub(super) fn wall_clock_ms(node: &RaftSimNode, now: u64) -> u64 {
+fn wall_clock_ms(node: &RaftSimNode, now: u64) -> u64 {
     1_700_000_000_000 + monotonic_ms(node, now)
 }
 

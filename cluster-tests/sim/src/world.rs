@@ -139,8 +139,8 @@ impl RaftWorld {
             at_unix_ms: 1_700_000_000_000,
             policy: None,
         });
-        // Start at the first format, so that every run upgrades the format amid the other events.
-        state.format = Format::FIRST;
+        // Start in the previous format, so that every run upgrades the format amid the other events.
+        state.format = Format::PREVIOUS;
         let founder = RaftSimNode::new(NodeId(1), store, Some(&state), plan.compact_after_entries, &mut rng)?;
         let mut world = RaftWorld {
             rng,

@@ -118,7 +118,6 @@ pub struct GroupAdvert {
     /// The advertising node's health penalty, where lower is better: 0 if healthy, the number of failed
     /// monitors plus one, or a constant from [`penalty`].
     pub health_penalty: u8,
-    /// Always `Off` below format 10.
     pub sharing: SharingState,
 }
 

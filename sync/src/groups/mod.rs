@@ -431,7 +431,7 @@ impl GroupElection {
             && group.address_announcement_seq != 0
             && view.live_peers.iter().any(|peer| peer.id.node == target && peer.in_sync)
         {
-            // Release 0.4.0 cannot decode a new reason, so the route counts as a monitor.
+            // A missing route has no reason of its own, and counts as a failed monitor.
             group.start_handover(target, ClaimReason::MonitorsFailed, view, now);
         }
     }

@@ -1,7 +1,6 @@
 //! Orders nodes by what they can forward (`docs/internals/health.md#ranks`).
 //!
-//! The health penalty only counts failures, and must keep that meaning for older releases. A [`CandidateRank`]
-//! says how much the failures matter.
+//! The health penalty only counts failures. A [`CandidateRank`] says how much the failures matter.
 
 use super::claim::{GroupAdvert, penalty};
 use crate::forwarding_advert::ForwardingAdvert;

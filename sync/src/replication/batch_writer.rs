@@ -8,13 +8,11 @@ use super::record::{
     WireDeletion, WireIdleQuery, WireNatEndpoints, WirePinhole, WireRetainedTimeout, WireSession,
     WireSessionHeader, WireSummary, WireTuple,
 };
-use crate::format::Format;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::replica::{
-    DeletionClaim, DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord,
-    SessionSupplement,
+    DeletionRecord, NatEndpoints, PinholeRecord, RetainedIdleTimeout, SessionRecord, SessionSupplement,
 };
 use tidegate_dataplane::session::uplink::SessionPath;
 use tidegate_dataplane::time::Now;
@@ -31,8 +29,6 @@ pub struct BatchWriter {
     sent_name_bitmaps: [Vec<u64>; PolicyObjectKind::ALL.len()],
     /// The generation of the name table ([`NameRegistry::id_reuse_generation`]) for which `sent_name_bitmaps` is valid.
     name_id_reuse_generation: u32,
-    /// The cluster format, which determines whether records carry uplinks and claims.
-    format: Format,
 }
 
 /// Length of the header before a frame's first item: the envelope, the batch number and the send time.
@@ -42,7 +38,7 @@ const BATCH_HEADER_BYTES: usize = FRAME_HEADER_BYTES + 16;
 pub(super) const FULL_BATCH_BYTES: usize = MAX_BODY_BYTES - 16 * 1024;
 
 impl BatchWriter {
-    /// Creates a writer for a new stream, in format 0. `expected_bytes` is the expected batch size in bytes.
+    /// Creates a writer for a new stream. `expected_bytes` is the expected batch size in bytes.
     pub fn new(expected_bytes: usize) -> Self {
         let expected_batch_bytes = expected_bytes.min(FULL_BATCH_BYTES);
         BatchWriter {
@@ -51,13 +47,7 @@ impl BatchWriter {
             expected_batch_bytes,
             sent_name_bitmaps: Default::default(),
             name_id_reuse_generation: 0,
-            format: Format::FIRST,
         }
-    }
-
-    /// Sets the cluster format for the session records that are added from now on.
-    pub fn set_format(&mut self, format: Format) {
-        self.format = format;
     }
 
     /// Returns true if the current batch has no items.
@@ -70,8 +60,7 @@ impl BatchWriter {
         self.frame_buffer.len()
     }
 
-    /// Appends a session record, preceded by any of its names that have not been sent yet. Omits the
-    /// session's uplink if the cluster format does not include it.
+    /// Appends a session record, preceded by any of its names that have not been sent yet.
     pub fn add_session(&mut self, replica: &SessionRecord, names: &NameRegistry) {
         let origin = &replica.origin;
         if std::mem::replace(&mut self.name_id_reuse_generation, names.id_reuse_generation())
@@ -92,12 +81,10 @@ impl BatchWriter {
             names,
         );
         self.add_item(&match wire_tuple_v4(&origin.tuple) {
-            Some(tuple) => WireBatchItem::SessionV4(wire_session(replica, tuple, self.format)),
-            None => {
-                WireBatchItem::SessionV6(wire_session(replica, wire_tuple_v6(&origin.tuple), self.format))
-            }
+            Some(tuple) => WireBatchItem::SessionV4(wire_session(replica, tuple)),
+            None => WireBatchItem::SessionV6(wire_session(replica, wire_tuple_v6(&origin.tuple))),
         });
-        if replica.is_dormant && self.format >= Format::FIRST_WITH_RESTORE_HANDOVER {
+        if replica.is_dormant {
             self.add_item(&WireBatchItem::Supplement(super::supplement::WireSupplement::Dormant));
         }
     }
@@ -157,15 +144,9 @@ impl BatchWriter {
         });
     }
 
-    /// Appends a session deletion. Omits its claim if the cluster format does not include claims.
+    /// Appends a session deletion.
     pub fn add_deletion(&mut self, deletion: &DeletionRecord) {
-        if let Some(claim) = deletion.claim.filter(|_| self.format >= Format::FIRST_WITH_REPAIR) {
-            let claim: DeletionClaim = match claim {
-                DeletionClaim::Edge(version) if self.format < Format::FIRST_WITH_EDGE_CLAIMS => {
-                    DeletionClaim::PolicyDenial(version)
-                }
-                claim => claim,
-            };
+        if let Some(claim) = deletion.claim {
             let record = wire_deletion(deletion, wire_tuple_v6(&deletion.tuple));
             return self.add_item(&WireBatchItem::ClaimedDeletion(record, claim.into()));
         }
@@ -272,7 +253,7 @@ fn wire_tuple<A>(tuple: &Tuple, src: A, dst: A) -> WireTuple<A> {
     WireTuple { src, dst, src_port: src_port.into(), dst_port: dst_port.into(), protocol }
 }
 
-fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format) -> WireSession<A> {
+fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>) -> WireSession<A> {
     let SessionRecord {
         origin,
         direction_states,
@@ -299,8 +280,6 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         [forwarded_packets[0], forwarded_packets[1], forwarded_bytes[0], forwarded_bytes[1]];
     let (superseded_session, parent_session) = (origin.superseded_session, origin.alg_parent);
     let nat_endpoints = origin.nat_endpoints.map(wire_nat_endpoints);
-    let path: SessionPath = if format < Format::FIRST_WITH_ZONE_CHANGES { path.in_format_7() } else { path };
-    let sends_uplink: bool = format >= Format::FIRST_WITH_SESSION_UPLINKS && path != SessionPath::UNKNOWN;
     WireSession {
         header,
         tuple,
@@ -310,7 +289,7 @@ fn wire_session<A>(replica: &SessionRecord, tuple: WireTuple<A>, format: Format)
         parent_session,
         nat_endpoints,
         packet_and_byte_counts,
-        uplink: sends_uplink.then(|| path.to_bytes()),
+        uplink: (path != SessionPath::UNKNOWN).then(|| path.to_bytes()),
     }
 }
 

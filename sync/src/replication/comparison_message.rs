@@ -1,4 +1,4 @@
-//! The messages with which two nodes compare their session tables. Since format 8.
+//! The messages with which two nodes compare their session tables.
 
 use bincode::{Decode, Encode};
 use tidegate_dataplane::session::replica::SessionSummary;

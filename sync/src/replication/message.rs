@@ -6,9 +6,9 @@
 //! times as long for that many fields.
 //!
 //! An item with a tag of 128 or above has a length field, so that a receiver can skip it if the tag is
-//! unknown. Later releases add optional items in this range, and send them only once the cluster format is at
-//! least 1 ([`crate::format`]). A receiver must never skip a session, so a new layout of the session record
-//! has a tag below 128 and is sent only in a format that includes the layout.
+//! unknown. Later releases add optional items in this range. A receiver must never skip a session, so a new
+//! layout of the session record has a tag below 128 and is sent only in a cluster format ([`crate::format`]) that
+//! includes the layout.
 //!
 //! Each name is sent once per stream, before its first use, and is then referred to by number. This module
 //! checks only the syntax. [`super::BatchReader`] validates the contents.
@@ -169,20 +169,18 @@ pub(super) enum WireBatchItem<'a> {
         number: u64,
         count: u32,
     },
-    /// A data connection that a control session has announced (ALG pinhole). Since format 1.
+    /// A data connection that a control session has announced (ALG pinhole).
     Pinhole(WirePinhole),
-    /// The idle timeout that the preceding session keeps from an earlier policy. Since format 1.
+    /// The idle timeout that the preceding session keeps from an earlier policy.
     RetainedTimeout(WireRetainedTimeout),
-    /// Marks the batch as urgent: the receiver should apply and acknowledge it immediately. Since format 1.
-    /// In format 0, every batch is treated this way.
+    /// Marks the batch as urgent: the receiver should apply and acknowledge it immediately.
     Urgent,
-    /// A deletion with a claim. IPv4 addresses are IPv4-mapped. Since format 8.
+    /// A deletion with a claim. IPv4 addresses are IPv4-mapped.
     ClaimedDeletion(WireDeletion<[u8; 16]>, WireClaim),
-    /// A step of the comparison round with this number. Since format 8.
+    /// A step of the comparison round with this number.
     ComparisonRound(u64, RoundStep),
-    /// Sessions that are being compared. Since format 8.
+    /// Sessions that are being compared.
     ComparedSessions(RepairStep, Vec<WireSummary>),
-    /// Since format 9.
     Supplement(WireSupplement),
     /// An unknown item from a later release, which is skipped.
     Unknown,
@@ -199,7 +197,7 @@ mod tag {
     pub(super) const RESYNC_END: u8 = 7;
     pub(super) const IDLE_QUERIES: u8 = 8;
     pub(super) const QUERIES_ANSWERED: u8 = 9;
-    /// A session record that ends with the session's uplink. Since format 7.
+    /// A session record that ends with the session's uplink.
     pub(super) const PINNED_SESSION_V4: u8 = 10;
     pub(super) const PINNED_SESSION_V6: u8 = 11;
     pub(super) const PINHOLE: u8 = 129;

@@ -85,11 +85,9 @@ mod flag {
     pub(super) const SEEN_ORIGINAL: u8 = 16;
     /// The sending node itself sees packets of the reply direction.
     pub(super) const SEEN_REPLY: u8 = 32;
-    /// An ALG opened the session, and its parent follows. Since format 1: engines do not replicate such
-    /// sessions in format 0.
+    /// An ALG opened the session, and its parent follows.
     pub(super) const HAS_PARENT: u8 = 64;
-    /// The session uses NAT, and its translated tuple follows. Since format 3: earlier formats allow no NAT
-    /// policy. With this flag, all eight bits are in use.
+    /// The session uses NAT, and its translated tuple follows. With this flag, all eight bits are in use.
     pub(super) const HAS_NAT: u8 = 128;
 }
 
@@ -114,7 +112,7 @@ pub(super) struct WireSession<A> {
     pub(super) nat_endpoints: Option<WireNatEndpoints>,
     /// Packet counts of both directions, then byte counts of both directions.
     pub(super) packet_and_byte_counts: [u64; 4],
-    /// The encoded [`SessionPath`], if it is known. Since format 7.
+    /// The encoded [`SessionPath`], if it is known.
     pub(super) uplink: Option<[u8; SessionPath::ENCODED_LEN]>,
 }
 

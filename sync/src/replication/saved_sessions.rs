@@ -43,8 +43,9 @@ pub struct SessionFileWriter {
     batch: BatchWriter,
 }
 
-/// The oldest format that holds all saved data, so that sessions also survive a downgrade to that format.
-const WRITTEN_FORMAT: Format = Format::FIRST_WITH_ZONE_CHANGES;
+/// The format in the file's header. Raise it only if the contents change, because a release refuses a file of a
+/// later format, and the sessions would not survive a downgrade.
+const WRITTEN_FORMAT: Format = Format(8);
 
 impl SessionFileWriter {
     pub fn new(incarnation: u32, now_unix_ms: u64) -> SessionFileWriter {
@@ -54,13 +55,12 @@ impl SessionFileWriter {
             incarnation: incarnation.into(),
             saved_at_unix_ms: now_unix_ms.into(),
         };
-        let mut batch: BatchWriter = BatchWriter::new(FULL_BATCH_BYTES);
-        batch.set_format(WRITTEN_FORMAT);
-        SessionFileWriter { bytes: header.as_bytes().to_vec(), batch }
+        SessionFileWriter { bytes: header.as_bytes().to_vec(), batch: BatchWriter::new(FULL_BATCH_BYTES) }
     }
 
     pub fn add(&mut self, record: &SessionRecord, names: &NameRegistry) {
-        self.batch.add_session(record, names);
+        // The file has no dormant marks, because every restored session is dormant.
+        self.batch.add_session(&SessionRecord { is_dormant: false, ..*record }, names);
         if self.batch.len() >= FULL_BATCH_BYTES {
             self.finish_batch();
         }

@@ -8,7 +8,6 @@ use super::heartbeat::{Heartbeat, HeartbeatHeader, HeartbeatTimers, MAX_SENT_HEA
 use super::message::PolicyObjectKind;
 use super::supplement::WireSupplement;
 use super::{ReceiverFeedback, ResyncReason};
-use crate::format::Format;
 use crate::groups::{ActiveNodeClaim, ClaimReason, GroupAdvert, SharingState};
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::IdleQuery;
@@ -31,7 +30,6 @@ const SESSION_ID: SessionId = SessionId { origin_node: 1, incarnation: 2, creati
 
 fn add_batch(snapshot: &mut Snapshot, name: &str, write: impl FnOnce(&mut BatchWriter)) {
     let mut writer = BatchWriter::new(4_096);
-    writer.set_format(Format::NEWEST);
     write(&mut writer);
     snapshot.add_bytes(format!("batch {name}"), &writer.finish(Now(99)).unwrap().1);
 }

@@ -35,6 +35,4 @@ counts! {
     role_faults: 20,
     /// Checks in which only some nodes could forward everything.
     contested_settlements: 100,
-    /// Clusters in which one node ranks only by health penalty, as release 0.5.0 does.
-    mixed_clusters: 20,
 }

@@ -53,7 +53,6 @@ impl Faults {
 #[derive(Default)]
 pub(super) struct NodeHealth {
     pub(super) faults: Faults,
-    pub(super) is_older_release: bool,
     pub(super) announces_routes: bool,
     comparator: PeerComparator,
     comparison: ReadinessComparison,
@@ -83,7 +82,7 @@ impl NodeHealth {
             issues: self.comparison.node_wide_issues.clone(),
             issues_by_group: self.group_health.iter().map(|it| (GROUP.0, it.issues.clone())).collect(),
             fitness: self.fitness,
-            ranking: (!self.is_older_release).then(|| Ranking {
+            ranking: Some(Ranking {
                 services: Some(self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect()),
                 uplink_ports: self.comparison.uplink_ports.clone(),
                 groups: self.group_health.iter().map(|it| (GROUP.0, it.ranking)).collect(),
@@ -93,8 +92,7 @@ impl NodeHealth {
     }
 
     pub(super) fn compare(&mut self, reports: Vec<(u16, NodeReadiness)>, now: Now) {
-        for (peer, mut report) in reports {
-            report.ranking.take_if(|_| self.is_older_release);
+        for (peer, report) in reports {
             self.comparator.record_report(peer, report, now);
         }
         self.comparison = self.comparator.compare(&self.report(), &PORTS.map(String::from), Vec::new(), now);
@@ -177,8 +175,7 @@ impl NodeHealth {
         };
         let mut conditions: Vec<Condition> =
             self.faults.is_drained.then_some(Condition::Drained).into_iter().collect();
-        node.forwarding_advert =
-            Some(view.add_conditions(&mut conditions)).filter(|_| !self.is_older_release);
+        node.forwarding_advert = Some(view.add_conditions(&mut conditions));
         self.fitness = verdict::fitness(&conditions);
         self.announces_routes = verdict::route_withdrawal_reason(&conditions).is_none();
     }

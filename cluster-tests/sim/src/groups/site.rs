@@ -21,13 +21,11 @@ struct Site {
     /// The node with ID `n` has index `n - 1`.
     nodes: Vec<NodeHealth>,
     group: RedundancyGroup,
-    is_mixed: bool,
 }
 
 /// Runs one seed, and returns the number of messages sent.
 pub(super) fn simulate(seed: u64, counts: &mut GroupCounts) -> Result<u64, String> {
     let mut site: Site = Site::new(seed)?;
-    counts.mixed_clusters += u64::from(site.is_mixed);
     site.advance(10_000);
     for _ in 0..ROUNDS_PER_SEED {
         for _ in 0..site.world.rng.range(1, 4) {
@@ -47,14 +45,13 @@ pub(super) fn simulate(seed: u64, counts: &mut GroupCounts) -> Result<u64, Strin
             counts.route_churns += 1;
             site.check_route_churn()?;
         }
-        1 if !site.is_mixed => {
+        1 => {
             counts.role_faults += 1;
             site.nodes.iter_mut().for_each(|node| node.faults.monitor_fails_while_active = true);
             site.advance(SETTLE_MS);
             site.check_nothing_moves()?;
         }
-        2 if !site.is_mixed => site.check_remembered_failure()?,
-        _ => {}
+        _ => site.check_remembered_failure()?,
     }
     site.check_shared_fault(counts)?;
     Ok(site.world.messages_sent)
@@ -78,10 +75,8 @@ impl Site {
             .parsed_policy
             .and_then(|mut it| it.groups.pop())
             .ok_or("invalid policy")?;
-        let mut nodes: Vec<NodeHealth> = (0..node_count).map(|_| NodeHealth::default()).collect();
-        let is_mixed: bool = seed.is_multiple_of(5);
-        nodes[world.rng.range(0, node_count as u64) as usize].is_older_release = is_mixed;
-        Ok(Site { world, nodes, group, is_mixed })
+        let nodes: Vec<NodeHealth> = (0..node_count).map(|_| NodeHealth::default()).collect();
+        Ok(Site { world, nodes, group })
     }
 
     fn advance(&mut self, ms: u64) {
@@ -118,11 +113,11 @@ impl Site {
                     ROUTES.into_iter().filter(|_| kind == 3 || rng.range(0, 2) == 0).collect();
             }
             6 => faults.is_drained = true,
-            7 if !self.is_mixed => {
+            7 => {
                 counts.replication_failures += 1;
                 faults.stalled_links.insert(peer);
             }
-            8 if !self.is_mixed => {
+            8 => {
                 counts.replication_failures += 1;
                 self.world.cut_path(index as u16 + 1, peer);
             }
@@ -169,7 +164,7 @@ impl Site {
         )?;
         let can_forward = |node: &u16| self.faults(*node).can_forward_everything();
         let members = || self.world.members.iter();
-        if self.is_mixed || !members().any(|node| can_forward(node) && !self.faults(*node).is_drained) {
+        if !members().any(|node| can_forward(node) && !self.faults(*node).is_drained) {
             return Ok(());
         }
         counts.contested_settlements += u64::from(!members().all(can_forward));
@@ -184,7 +179,7 @@ impl Site {
     /// All nodes and the witness must put the candidates in one order, and routers must use the best ones.
     fn check_decisions_agree(&self) -> Result<(), String> {
         // Without a direct link, reports are outdated.
-        if self.is_mixed || !self.world.heartbeat_cuts.is_empty() {
+        if !self.world.heartbeat_cuts.is_empty() {
             return Ok(());
         }
         let node = |id: u16| &self.world.nodes[usize::from(id) - 1];

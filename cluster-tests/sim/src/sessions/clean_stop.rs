@@ -2,7 +2,6 @@
 
 use super::oracle::SessionViolation;
 use super::world::SessionWorld;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::PeerNameTable;
 use tidegate_sync::replication::coordinator::{PeerAtSave, RestoreDecision, RestoreState};
 use tidegate_sync::replication::saved_sessions::{SavedSessions, SessionFileWriter};
@@ -12,12 +11,12 @@ use tidegate_sync::replication::saved_sessions::{SavedSessions, SessionFileWrite
 pub(super) struct Safeguards {
     pub(super) remembers_clean_stop: bool,
     pub(super) remembers_peers: bool,
-    pub(super) format: Format,
+    pub(super) hands_over_sessions: bool,
 }
 
 impl Safeguards {
     pub(super) const ALL: Safeguards =
-        Safeguards { remembers_clean_stop: true, remembers_peers: true, format: Format::NEWEST };
+        Safeguards { remembers_clean_stop: true, remembers_peers: true, hands_over_sessions: true };
 }
 
 /// A machine's state files, and its daemon's restore.
@@ -89,9 +88,8 @@ impl Disks {
                     usize::from(node.workers[shard].engine.shard_state.restore_session(&record, clock));
             }
         }
-        node.peer_links
-            .coordinator
-            .set_restore_state(RestoreState::after(saved.read_count, self.safeguards.format), clock);
+        let sessions_to_hand_over = if self.safeguards.hands_over_sessions { saved.read_count } else { 0 };
+        node.peer_links.coordinator.set_restore_state(RestoreState::after(sessions_to_hand_over), clock);
         *disk = Disk::default();
         world.counts.files_restored += u64::from(restored > 0);
         world.log(None, || format!("node {}: {decision:?}, {restored} sessions", index + 1));

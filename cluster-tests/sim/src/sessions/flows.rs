@@ -165,7 +165,7 @@ impl SimFlow {
         };
         let server_addr: [u8; 4] = public_network.map_or(server, |[a, b, c]| [a, b, c, server[3]]);
         let mut client: [u8; 4] = host(1);
-        if plan.uses_nat64() && number.is_multiple_of(5) {
+        if plan.uses_nat && number.is_multiple_of(5) {
             client[0] = super::frame::IPV6_CLIENT_NETWORK;
         }
         let tuple = FlowTuple {

@@ -159,10 +159,7 @@ impl SessionSimNode {
                 comparison_interval_ms: plan.comparison_interval_ms,
                 ..ShardReplicatorConfig::default()
             });
-            let mut inbox: VecDeque<ShardMessage> = VecDeque::new();
-            if plan.has_repair {
-                inbox.push_back(ShardMessage::SetFormat(plan.format));
-            }
+            let inbox = VecDeque::from([ShardMessage::SetFormat(plan.format)]);
             node.shard_queues.push(ShardQueues { shard, inbox, outbox: VecDeque::new(), events: Vec::new() });
         }
         Ok(node)

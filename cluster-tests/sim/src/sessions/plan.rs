@@ -43,8 +43,6 @@ pub(super) struct SessionSimPlan {
     pub(super) closes_during_partition: bool,
     /// Gives the nodes two uplinks instead of one.
     pub(super) uplinks: Option<UplinkPlan>,
-    /// Selects the newest cluster format instead of format 0. Only then do flows have long timeouts.
-    pub(super) has_repair: bool,
     pub(super) comparison_interval_ms: u64,
     /// The interval between the checks that list all sessions.
     pub(super) check_interval_us: u64,
@@ -111,7 +109,6 @@ impl SessionSimPlan {
             has_virtual_nat_address: false,
             closes_during_partition: false,
             uplinks: None,
-            has_repair: true,
             comparison_interval_ms: 0,
             check_interval_us: 200_000,
             long_fault: None,
@@ -127,10 +124,11 @@ impl SessionSimPlan {
         plan.has_virtual_nat_address = side_rng.chance_per_mille(400) && plan.uses_nat;
         plan.closes_during_partition = side_rng.chance_per_mille(200);
         plan.uplinks = UplinkPlan::random(plan.uses_nat, plan.has_virtual_nat_address, &mut side_rng);
-        plan.has_repair = plan.uplinks.is_some() || side_rng.chance_per_mille(850);
+        if plan.uplinks.is_none() && !side_rng.chance_per_mille(850) {
+            plan.format = Format::PREVIOUS;
+        }
         plan.comparison_interval_ms = [2_000, 10_000][side_rng.range(0, 2) as usize];
         plan.long_fault = match side_rng.range(0, 14) {
-            _ if !plan.has_repair => None,
             0..2 => Some(LongFault::OutdatedPolicy),
             2 => Some(LongFault::AgeingOnOneNode),
             3 => Some(LongFault::ForgottenTombstones),
@@ -138,8 +136,7 @@ impl SessionSimPlan {
             6 => Some(LongFault::ReroutedDownload),
             _ => None,
         };
-        plan.has_pressure_phase =
-            (plan.uses_nat || has_small_table) && plan.has_repair && side_rng.chance_per_mille(400);
+        plan.has_pressure_phase = (plan.uses_nat || has_small_table) && side_rng.chance_per_mille(400);
         if plan.long_fault == Some(LongFault::ForgottenTombstones) {
             plan.tombstone_capacity = 256;
         }
@@ -157,15 +154,10 @@ impl SessionSimPlan {
             uses_nat: false,
             has_virtual_nat_address: false,
             uplinks: None,
-            has_repair: true,
+            format: Format::NEWEST,
             check_interval_us: 10_000_000,
             ..*self
         };
-    }
-
-    /// Returns true if some clients have only IPv6. NAT64 needs the newest format.
-    pub(super) fn uses_nat64(&self) -> bool {
-        self.uses_nat && self.has_repair && self.format == Format::NEWEST
     }
 
     pub(super) fn uplink_layout(&self) -> Option<UplinkLayout> {

@@ -75,7 +75,7 @@ fn policy_toml(revision: u32, denies: bool, plan: &SessionSimPlan) -> String {
         ));
         out.push_str(if plan.sends_resets && kind.is_tcp() { "tcp_rst = true\n" } else { "" });
     }
-    let nat64 = |zone: &str, pool: &str| match plan.uses_nat64() {
+    let nat64 = |zone: &str, pool: &str| match plan.uses_nat {
         true => format!(
             "[[nat64]]\nname = \"{pool}\"\nfrom = \"outside\"\nto = \"{zone}\"\nprefix = \"{NAT64_PREFIX}/96\"\n\
              address = \"{pool}\"\n"

@@ -20,7 +20,6 @@ struct RestartRun<'a> {
 impl SessionWorld {
     pub(super) fn simulate_restart(&mut self, safeguards: Safeguards) -> Result<(), SessionViolation> {
         self.prepare_numbered_connections(4 * SAVED_CONNECTIONS as u32);
-        self.plan.format = safeguards.format;
         let disks = Disks::new(self.machines.len(), safeguards);
         RestartRun { world: self, hosts: RestartHosts::default(), disks }.run()
     }
@@ -112,7 +111,6 @@ impl RestartRun<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidegate_sync::format::Format;
 
     fn violation(seed: u64, safeguards: Safeguards) -> Option<String> {
         SessionWorld::new(seed, false).simulate_restart(safeguards).err().map(|it| it.message)
@@ -126,7 +124,7 @@ mod tests {
 
     #[test]
     fn hosts_need_every_safeguard() {
-        let without_handover = Safeguards { format: Format(10), ..Safeguards::ALL };
+        let without_handover = Safeguards { hands_over_sessions: false, ..Safeguards::ALL };
         for (safeguards, expected) in [
             (Safeguards { remembers_clean_stop: false, ..Safeguards::ALL }, "resets saved connection"),
             (without_handover, "a new connection"),

@@ -29,8 +29,8 @@ impl SessionWorld {
         let long_lived = self.flows.iter().filter(|f| f.kind.is_long_lived() && !f.is_finished).count();
         let running = |kind: FlowKind| self.flows.iter().filter(|f| f.kind == kind && !f.is_finished).count();
         let kind = match self.rng.range(0, 100) {
-            0..2 if self.plan.has_repair && running(FlowKind::TcpIdle) < 10 => FlowKind::TcpIdle,
-            2 if self.plan.has_repair && running(FlowKind::TcpBulk) < 2 => FlowKind::TcpBulk,
+            0..2 if running(FlowKind::TcpIdle) < 10 => FlowKind::TcpIdle,
+            2 if running(FlowKind::TcpBulk) < 2 => FlowKind::TcpBulk,
             3 if running(FlowKind::TcpBusy) < 3 => FlowKind::TcpBusy,
             0..35 => FlowKind::TcpShort,
             35..70 => FlowKind::UdpShort,

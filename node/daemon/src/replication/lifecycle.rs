@@ -18,7 +18,6 @@ use tidegate_dataplane::engine::{Engine, ReplicationConfig, ReplicationMemory, S
 use tidegate_dataplane::port_blocks::PortBlocks;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::ShardMessage;
 use tidegate_sync::replication::coordinator::{CoordinatorConfig, DepartureOutcome, ReplicationCoordinator};
 use tidegate_sync::replication::failure_detector::DetectorConfig;
@@ -134,9 +133,6 @@ async fn propagate_cluster_state(
     loop {
         let committed_format = state.borrow().format;
         if format.replace(committed_format) != Some(committed_format) {
-            replication
-                .do_peers_flag_urgent_batches
-                .store(committed_format > Format::FIRST, Ordering::Relaxed);
             replication.broadcast_to_shards(|| ShardMessage::SetFormat(committed_format));
         }
         // Set the NAT ports only after the workers have the list of live nodes (the cluster view), from which

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use tidegate_dataplane::engine::PeerIndex;
 use tidegate_sync::replication::frame::{FRAME_HEADER_BYTES, parse_header};
 use tidegate_sync::replication::{BatchReader, BatchReaderConfig, FrameKind, ReceiverFeedback, ShardMessage};
@@ -189,9 +188,7 @@ impl FrameReceiver for IncomingStream {
                     .zip(decoded.rejected_by_reason)
                     .for_each(|(sum, n)| *sum += n);
             }
-            let (number, sent_at) = (decoded.batch_number, decoded.sent_at);
-            let is_urgent =
-                decoded.is_urgent || !replication.do_peers_flag_urgent_batches.load(Ordering::Relaxed);
+            let (number, sent_at, is_urgent) = (decoded.batch_number, decoded.sent_at, decoded.is_urgent);
             let (peer, link, stream) = (*peer, *link_number, *stream_index);
             let (progress, parts) = (&worker_progress[usize::from(stream)], decoded.items_by_shard);
             // The last worker to apply its part acknowledges the batch, so a batch without items needs a part too.

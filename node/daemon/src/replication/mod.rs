@@ -116,9 +116,6 @@ pub(crate) struct NodeReplicationState {
     transport: Mutex<Option<ReplicationTransport>>,
     /// True if a coordinator should be running.
     should_run_coordinator: AtomicBool,
-    /// True once the cluster uses a format later than the first. Peers then flag the batches whose
-    /// acknowledgement they are waiting for.
-    do_peers_flag_urgent_batches: AtomicBool,
     restore_phase: watch::Sender<RestorePhase>,
     /// For the coordinator, which takes it when it starts.
     awaits_saved_sessions: AtomicBool,
@@ -156,7 +153,6 @@ impl NodeReplicationState {
             coordinator_status: ArcSwapOption::empty(),
             transport: Mutex::default(),
             should_run_coordinator: AtomicBool::new(false),
-            do_peers_flag_urgent_batches: AtomicBool::new(false),
             restore_phase: watch::Sender::new(RestorePhase::Finished(RestoreState::Done)),
             departure_outcome: Mutex::default(),
             awaits_saved_sessions: AtomicBool::new(false),

@@ -73,10 +73,8 @@ impl NodeReplicationState {
         self.end_restore_wait(RestorePhase::Inserting)
     }
 
-    pub(crate) fn finish_restore(&self, core: &NodeCore, sessions_read: usize) {
-        let format = core.membership.cluster().map(|it| it.subscribe_state().borrow().format);
-        let state = RestoreState::after(sessions_read, format.unwrap_or_default());
-        self.restore_phase.send_replace(RestorePhase::Finished(state));
+    pub(crate) fn finish_restore(&self, sessions_read: usize) {
+        self.restore_phase.send_replace(RestorePhase::Finished(RestoreState::after(sessions_read)));
     }
 
     pub(super) fn restore_state(&self) -> RestoreState {

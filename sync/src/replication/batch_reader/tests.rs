@@ -6,7 +6,6 @@ mod saved_sessions;
 mod uplinks;
 
 use super::*;
-use crate::format::Format;
 use crate::replication::batch_writer::BatchWriter;
 use crate::replication::frame::{FRAME_HEADER_BYTES, FrameKind, parse_frame};
 use crate::replication::message::PolicyObjectKind;
@@ -151,26 +150,6 @@ fn reject_reason(decoded: &DecodedBatch) -> Option<RejectReason> {
     let reason = RejectReason::ALL.into_iter().find(|d| decoded.rejected_by_reason[*d as usize] > 0);
     assert_eq!(accepted, usize::from(reason.is_none()), "{decoded:?}");
     reason
-}
-
-/// Fails if release 0.10.0 gets a claim that it does not know.
-#[test]
-fn edge_claim_is_a_policy_denial_before_its_format() {
-    use tidegate_dataplane::session::replica::{DeletionClaim, PolicyVersion};
-    let version = PolicyVersion { revision: 4, lists_raft_index: 9 };
-    let deletion = |claim| DeletionRecord {
-        reason: EndReason::Denied,
-        claim: Some(claim),
-        ..deletion_of(&sample_session(&mut sample_names(), 2))
-    };
-    for (format, expected) in [(12, DeletionClaim::PolicyDenial(version)), (13, DeletionClaim::Edge(version))]
-    {
-        let mut writer = BatchWriter::new(4096);
-        writer.set_format(crate::format::Format(format));
-        writer.add_deletion(&deletion(DeletionClaim::Edge(version)));
-        let decoded = TestReader::new().read(&finish_batch_body(&mut writer)).unwrap();
-        assert_eq!(decoded.items_by_shard[0], [ReceivedBatchItem::Deletion(deletion(expected))]);
-    }
 }
 
 #[test]
@@ -487,7 +466,6 @@ fn deletion_with_unknown_reason_is_rejected() {
 fn mutated_batches_never_panic() {
     let mut sender_names = sample_names();
     let mut writer = BatchWriter::new(4096);
-    writer.set_format(Format::NEWEST);
     writer.add_resync_begin(1, 2);
     for n in 0..6 {
         let mut session = sample_session(&mut sender_names, n);

@@ -258,8 +258,7 @@ pub(super) fn validate_ipv6_tuple(wire: &WireTuple<[u8; 16]>) -> Result<Tuple, R
     build_tuple(wire, src, dst)
 }
 
-/// Validates a session's NAT tuple. An IPv6 session has one only with NAT64, which a policy cannot have before
-/// format 12.
+/// Validates a session's NAT tuple. An IPv6 session has one only with NAT64.
 fn validate_nat_tuple(wire: &WireNatEndpoints, private: &Tuple) -> Result<NatEndpoints, RejectReason> {
     let WireNatEndpoints { src, dst, src_port, dst_port } = *wire;
     let protocol: u8 = if private.src.is_v4() { private.protocol } else { proto::in_ipv4(private.protocol) };

@@ -4,7 +4,6 @@
 //! therefore in sync until it has ended.
 
 use super::{MemberReplicationState, ReplicationCoordinator};
-use crate::format::Format;
 use tidegate_dataplane::time::Now;
 
 /// The state of the sessions that this node saved before it started.
@@ -14,14 +13,14 @@ pub enum RestoreState {
     Pending,
     /// They are in the table, but not in the change log.
     NeedsHandover,
-    /// There are none, or they travel as changes.
+    /// There are none.
     Done,
 }
 
 impl RestoreState {
     /// Returns the state once the file has been restored or discarded. `sessions_read` is 0 for a discarded one.
-    pub fn after(sessions_read: usize, format: Format) -> RestoreState {
-        match sessions_read > 0 && format >= Format::FIRST_WITH_RESTORE_HANDOVER {
+    pub fn after(sessions_read: usize) -> RestoreState {
+        match sessions_read > 0 {
             true => RestoreState::NeedsHandover,
             false => RestoreState::Done,
         }

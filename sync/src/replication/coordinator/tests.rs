@@ -314,7 +314,7 @@ fn stalled_node_waits_for_policy_confirmation() {
     coordinator.on_worker_stall(Now(9_520));
     assert!(confirmed(&mut coordinator));
     coordinator.set_policy_revisions(8, 8, Now(9_530));
-    // The wait for a revision that never arrives is bounded. A release that advertises no revision causes no
+    // The wait for a revision that never arrives is bounded. A peer that advertises no revision causes no
     // wait.
     run_with_heartbeats(&mut coordinator, 20_000, 20_000 + MEMBER_TIMEOUT_MS, &[advertising(9)]);
     assert!(!confirmed(&mut coordinator));
@@ -494,7 +494,7 @@ fn request_starts_resync_unless_one_is_running() {
     }
 }
 
-// Fails if a node repeats its request during a transfer, which a peer with release 0.7.0 would restart.
+// Fails if a node repeats its request during a transfer.
 #[test]
 fn request_is_repeated_only_without_progress() {
     let mut coordinator = synced_coordinator();

@@ -112,7 +112,8 @@ pub enum ShardMessage {
     SetNames(Arc<NameRegistry>),
     /// A new cluster view.
     SetView(Arc<ClusterLivenessView>),
-    /// The cluster format, which determines the items and record layouts that peers understand.
+    /// The cluster format, which determines what peers understand. Until this message arrives, the shard sends
+    /// [`Format::PREVIOUS`].
     SetFormat(Format),
     /// The port blocks from which this node may allocate NAT ports.
     SetNatPorts(PortBlocks),

@@ -120,6 +120,7 @@ impl Default for ShardReplicatorConfig {
 pub struct ShardReplicator {
     config: ShardReplicatorConfig,
     names: Arc<NameRegistry>,
+    /// Only compared with [`Format::FIRST_WITH_EDGE_CLAIMS`].
     cluster_format: Format,
     /// State of every peer that has ever connected, by peer index.
     peers: [Option<Box<PeerReplication>>; PEERS_MAX],
@@ -148,7 +149,7 @@ impl ShardReplicator {
         ShardReplicator {
             config,
             names: Arc::default(),
-            cluster_format: Format::FIRST,
+            cluster_format: Format::PREVIOUS,
             peers: Default::default(),
             idle_queries: PendingIdleQueries::default(),
             change_log_head_history: ChangeLogHeadHistory::default(),
@@ -292,7 +293,7 @@ impl ShardReplicator {
             return;
         }
         for peer in self.peers.iter_mut().flatten().filter(|peer| peer.link_number.is_some()) {
-            if self.cluster_format >= Format::FIRST_WITH_REPAIR && !peer.is_resyncing() {
+            if !peer.is_resyncing() {
                 peer.comparison.start_round_if_due(state, self.config.comparison_interval_ms, now);
             }
             peer.comparison.advance(state, peer.incarnation, now);

@@ -427,7 +427,7 @@ impl PeerReplication {
 
     /// Returns true if the peer should apply and acknowledge the next batch immediately. Other batches wait
     /// until the peer's worker next runs. Also returns true every `MAX_ACK_REQUEST_INTERVAL_MS`, to measure the
-    /// round-trip time. In cluster format 0, peers apply every batch immediately.
+    /// round-trip time.
     pub(super) fn needs_immediate_ack(
         &self,
         state: &ShardState,

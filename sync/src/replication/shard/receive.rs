@@ -2,7 +2,6 @@
 
 use super::peer::{PeerReplication, PendingIdleQueryAnswer};
 use super::{ReceivedBatchItem, ResyncReason, ShardChannel, ShardEvent, ShardMessage, ShardReplicator};
-use crate::format::Format;
 use crate::replication::comparison_message::ComparisonMessage;
 use std::sync::Arc;
 use tidegate_dataplane::addr::Tuple;
@@ -10,8 +9,6 @@ use tidegate_dataplane::engine::{ApplyOutcome, BATCH_MAX, PeerIndex, ShardState}
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
 
-/// First cluster format in which nodes distinguish between the types of ICMP query.
-const MIN_FORMAT_DISTINGUISHING_ICMP_QUERIES: Format = Format(2);
 /// Maximum number of messages processed per run, regardless of their size.
 const MAX_MESSAGES_PER_EXCHANGE: usize = 256;
 
@@ -53,14 +50,7 @@ impl ShardReplicator {
         match message {
             ShardMessage::SetNames(names) => self.names = names,
             ShardMessage::SetView(view) => self.set_cluster_view(view, state, now),
-            ShardMessage::SetFormat(format) => {
-                self.cluster_format = format;
-                state.set_peers_support_zone_changes(format >= Format::FIRST_WITH_ZONE_CHANGES);
-                state.set_peers_support_supplements(format >= Format::FIRST_WITH_SESSION_SUPPLEMENTS);
-                state.set_peers_support_restore_handover(format >= Format::FIRST_WITH_RESTORE_HANDOVER);
-                state.set_peers_support_format_1(format > Format::FIRST);
-                state.set_has_echo_only_peer(format < MIN_FORMAT_DISTINGUISHING_ICMP_QUERIES);
-            }
+            ShardMessage::SetFormat(format) => self.cluster_format = format,
             ShardMessage::SetNatPorts(ports) => state.set_snat_port_blocks(ports),
             ShardMessage::ResumeAgeing => self.ageing_resume_pending = true,
             ShardMessage::ConfirmPolicy(at) => self.mark_policy_current(state, at),

@@ -3,10 +3,11 @@
 use super::delay_baseline::IGNORED_EXCESS_DELAY_MS;
 use super::peer::{OutgoingResync, PeerReplication, ResyncPhase, UnackedBatch};
 use super::{ResyncReason, ShardChannel, ShardEvent, ShardReplicator, ShardReplicatorConfig};
+use crate::format::Format;
 use crate::replication::batch_writer::{BatchWriter, FULL_BATCH_BYTES};
 use tidegate_dataplane::engine::{LoggedChange, PeerIndex, ShardState};
 use tidegate_dataplane::names::NameRegistry;
-use tidegate_dataplane::session::replica::SessionSupplement;
+use tidegate_dataplane::session::replica::{DeletionClaim, DeletionRecord, SessionSupplement};
 use tidegate_dataplane::table::SlotId;
 use tidegate_dataplane::time::Now;
 
@@ -25,8 +26,14 @@ impl ShardReplicator {
     pub(super) fn send_due_records(&mut self, state: &ShardState, now: Now, channel: &mut dyn ShardChannel) {
         for peer_state in self.peers.iter_mut().flatten() {
             if peer_state.link_number.is_some() {
-                peer_state.batch_writer.set_format(self.cluster_format);
-                peer_state.send_due_records(state, &self.names, &self.config, now, channel);
+                peer_state.send_due_records(
+                    state,
+                    &self.names,
+                    &self.config,
+                    self.cluster_format,
+                    now,
+                    channel,
+                );
             }
         }
     }
@@ -75,6 +82,7 @@ impl PeerReplication {
         state: &ShardState,
         names: &NameRegistry,
         config: &ShardReplicatorConfig,
+        format: Format,
         now: Now,
         channel: &mut dyn ShardChannel,
     ) {
@@ -107,10 +115,10 @@ impl PeerReplication {
                 return;
             }
             let (before, was_empty) = (budget, self.batch_writer.is_empty());
-            self.send_changes(state, names, config, now, &mut budget);
+            self.send_changes(state, names, config, format, now, &mut budget);
             self.send_idle_query_answers();
             self.send_comparison_message(state, config, &mut budget);
-            self.advance_outgoing_resync(state, names, config, now, &mut budget);
+            self.advance_outgoing_resync(state, names, config, format, now, &mut budget);
             if was_empty {
                 self.batch_started_at = now;
             }
@@ -139,7 +147,7 @@ impl PeerReplication {
             return;
         }
         let is_urgent = self.needs_immediate_ack(state, config, now);
-        if is_urgent && state.peers_support_format_1() {
+        if is_urgent {
             self.batch_writer.mark_urgent();
             self.last_urgent_batch_at = now;
         }
@@ -149,7 +157,6 @@ impl PeerReplication {
             self.sent_counters.batches += 1;
             self.sent_counters.batch_bytes += frame.len() as u64;
             let (size_bytes, first_item_added_at) = (frame.len(), self.batch_started_at);
-            let is_urgent = is_urgent || !state.peers_support_format_1();
             self.batch_awaiting_ring_space = Some((
                 UnackedBatch {
                     batch_number,
@@ -190,6 +197,7 @@ impl PeerReplication {
         state: &ShardState,
         names: &NameRegistry,
         config: &ShardReplicatorConfig,
+        format: Format,
         now: Now,
         budget: &mut usize,
     ) {
@@ -208,7 +216,7 @@ impl PeerReplication {
                         u64::from(write_session(&mut self.batch_writer, state, names, slot, supplement, now));
                 }
                 Ok(Some(LoggedChange::Deletion(deletion))) => {
-                    self.batch_writer.add_deletion(&deletion);
+                    self.batch_writer.add_deletion(&deletion_in_format(deletion, format));
                     self.sent_counters.deletions += 1;
                 }
                 Err(_overrun) => {
@@ -256,6 +264,7 @@ impl PeerReplication {
         state: &ShardState,
         names: &NameRegistry,
         config: &ShardReplicatorConfig,
+        format: Format,
         now: Now,
         budget: &mut usize,
     ) {
@@ -312,7 +321,7 @@ impl PeerReplication {
                     changes_from,
                     now,
                     &mut |deletion| {
-                        self.batch_writer.add_deletion(&deletion);
+                        self.batch_writer.add_deletion(&deletion_in_format(deletion, format));
                         sent += 1;
                     },
                 );
@@ -344,6 +353,16 @@ impl PeerReplication {
         for resync in self.incoming_resync.iter_mut().chain(&mut self.resync_being_swept) {
             resync.cluster_views_matched = false;
         }
+    }
+}
+
+/// Replaces a claim that `format` lacks with the closest one that it has.
+fn deletion_in_format(deletion: DeletionRecord, format: Format) -> DeletionRecord {
+    match deletion.claim {
+        Some(DeletionClaim::Edge(version)) if format < Format::FIRST_WITH_EDGE_CLAIMS => {
+            DeletionRecord { claim: Some(DeletionClaim::PolicyDenial(version)), ..deletion }
+        }
+        _ => deletion,
     }
 }
 

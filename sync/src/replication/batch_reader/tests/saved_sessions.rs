@@ -27,6 +27,16 @@ fn downtime_counts_as_idle_time() {
     );
 }
 
+/// Fails if the header's format changes, or if the file gets an item that this format lacks.
+#[test]
+fn file_has_no_dormant_marks() {
+    let (bytes, session, names) = file_with(1);
+    let mut writer = SessionFileWriter::new(7, 1_000);
+    writer.add(&SessionRecord { is_dormant: true, ..session }, &names);
+    assert_eq!(writer.finish(), bytes);
+    assert!(bytes.starts_with(b"TGSESSNS\x08\x00"));
+}
+
 #[test]
 fn damaged_file_and_earlier_clock_are_refused() {
     let (bytes, ..) = file_with(1);

@@ -14,9 +14,8 @@ pub(super) const INBOUND: SessionPath = SessionPath::with_uplink(
 );
 
 /// Returns the body of a batch that has an IPv4 and then an IPv6 session for each uplink, all for shard 0.
-fn batch_with_uplinks(format: Format, uplinks: &[SessionPath]) -> Vec<u8> {
+fn batch_with_uplinks(uplinks: &[SessionPath]) -> Vec<u8> {
     let (mut names, mut writer) = (sample_names(), BatchWriter::new(4096));
-    writer.set_format(format);
     for &uplink in uplinks {
         let mut session = SessionRecord { path: uplink, ..sample_session(&mut names, 2) };
         writer.add_session(&session, &names);
@@ -38,31 +37,21 @@ fn accepted_uplinks(decoded: &DecodedBatch) -> Vec<SessionPath> {
 #[test]
 fn uplinks_survive_replication() {
     let uplinks = [OUTBOUND, SessionPath::UNKNOWN, INBOUND];
-    let batch = batch_with_uplinks(Format::FIRST_WITH_SESSION_UPLINKS, &uplinks);
+    let batch = batch_with_uplinks(&uplinks);
     let decoded = TestReader::new().read(&batch).unwrap();
     assert_eq!(accepted_uplinks(&decoded), uplinks.map(|uplink| [uplink; 2]).concat());
 }
 
-/// Fails if a member that runs an older release would receive a tag that makes it close the link.
-#[test]
-fn older_formats_omit_the_uplink() {
-    let unpinned = batch_with_uplinks(Format::FIRST, &[SessionPath::UNKNOWN; 2]);
-    for format in (0..Format::FIRST_WITH_SESSION_UPLINKS.0).map(Format) {
-        assert_eq!(batch_with_uplinks(format, &[OUTBOUND, INBOUND]), unpinned, "format {format}");
-    }
-}
-
 #[test]
 fn only_pinned_records_grow() {
-    let old = batch_with_uplinks(Format::FIRST, &[SessionPath::UNKNOWN]);
-    assert_eq!(batch_with_uplinks(Format::NEWEST, &[SessionPath::UNKNOWN]), old);
-    assert_eq!(batch_with_uplinks(Format::NEWEST, &[OUTBOUND]).len(), old.len() + 2 * 6);
+    let unpinned = batch_with_uplinks(&[SessionPath::UNKNOWN]);
+    assert_eq!(batch_with_uplinks(&[OUTBOUND]).len(), unpinned.len() + 2 * 6);
 }
 
 /// Fails if an invalid uplink is accepted, or if it affects the other record of the batch.
 #[test]
 fn invalid_uplink_rejects_only_its_record() {
-    let mut batch = batch_with_uplinks(Format::NEWEST, &[OUTBOUND]);
+    let mut batch = batch_with_uplinks(&[OUTBOUND]);
     let last_uplink_at = batch.len() - SessionPath::ENCODED_LEN;
     batch[last_uplink_at..].fill(0xff);
     let decoded = TestReader::new().read(&batch).unwrap();
@@ -72,21 +61,20 @@ fn invalid_uplink_rejects_only_its_record() {
 
 #[test]
 fn truncated_uplink_is_malformed() {
-    let batch = batch_with_uplinks(Format::NEWEST, &[INBOUND]);
+    let batch = batch_with_uplinks(&[INBOUND]);
     for missing_bytes in 1..=SessionPath::ENCODED_LEN {
         let result = TestReader::new().read(&batch[..batch.len() - missing_bytes]);
         assert!(matches!(result, Err(BatchReadError::Frame(FrameError::Truncated))), "{result:?}");
     }
 }
 
-/// Fails if release 0.5.0 would receive bytes for which it rejects the record.
 #[test]
-fn scopes_and_zone_changes_need_format_8() {
-    let old = [OUTBOUND, INBOUND, SessionPath::UNKNOWN];
-    let new =
-        old.map(|path| SessionPath { scopes: [RouteScope::Tunnel, RouteScope::Default], moves: 3, ..path });
-    for (format, expected) in [(Format(7), old), (Format(8), new)] {
-        let decoded = TestReader::new().read(&batch_with_uplinks(format, &new)).unwrap();
-        assert_eq!(accepted_uplinks(&decoded), expected.map(|path| [path; 2]).concat());
-    }
+fn scopes_and_zone_changes_survive_replication() {
+    let paths = [OUTBOUND, INBOUND, SessionPath::UNKNOWN].map(|path| SessionPath {
+        scopes: [RouteScope::Tunnel, RouteScope::Default],
+        moves: 3,
+        ..path
+    });
+    let decoded = TestReader::new().read(&batch_with_uplinks(&paths)).unwrap();
+    assert_eq!(accepted_uplinks(&decoded), paths.map(|path| [path; 2]).concat());
 }

@@ -182,6 +182,8 @@ pub(super) struct NodeConfig {
     pub(super) shard: ShardReplicatorConfig,
     /// True if the routes use gateways, so that new sessions are pinned to an uplink.
     pub(super) has_gateways: bool,
+    /// The cluster format, or `None` if the node has yet to learn it.
+    pub(super) format: Option<Format>,
 }
 
 impl Default for NodeConfig {
@@ -192,6 +194,7 @@ impl Default for NodeConfig {
             replication: ReplicationConfig::default(),
             shard: ShardReplicatorConfig::default(),
             has_gateways: false,
+            format: Some(Format::NEWEST),
         }
     }
 }
@@ -220,6 +223,9 @@ impl TestNode {
             engine.set_policy(compiled.clone());
             engine.enable_replication(node_config.replication).unwrap();
             let mut channel = MemoryChannel::default();
+            if let Some(format) = node_config.format {
+                channel.inbox.push_back(ShardMessage::SetFormat(format));
+            }
             channel.inbox.push_back(ShardMessage::SetNames(Arc::new(names.clone())));
             channel
                 .inbox

@@ -3,7 +3,6 @@
 
 use super::super::*;
 use super::harness::*;
-use crate::format::Format;
 
 /// Returns the number of packets in the outboxes of a node's engines.
 fn outbox_packets(cluster: &mut TestCluster, node: usize) -> usize {
@@ -65,8 +64,6 @@ fn batches_are_urgent_only_when_needed() {
         }
         cluster.nodes[1].urgent_batches - before
     };
-    assert_eq!(count_urgent_batches(&mut cluster, 0..50), 0, "members of format 0 do not say so");
-    cluster.nodes[0].send_to_all_shards(|| ShardMessage::SetFormat(Format(1)));
     assert!(
         (4..=6).contains(&count_urgent_batches(&mut cluster, 50..100)),
         "ten times a second, to measure the way"

@@ -3,6 +3,7 @@
 mod ageing;
 mod chaos;
 mod flow;
+mod formats;
 mod harness;
 mod held_packets;
 mod hostile;

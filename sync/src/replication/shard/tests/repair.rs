@@ -7,11 +7,10 @@ use crate::replication::comparison_message::{ComparisonMessage, RoundStep};
 use tidegate_dataplane::engine::TablePressure;
 
 /// Creates nodes with these numbers of workers, and 300 sessions that the first node owns.
-fn cluster_with_sessions(workers: &[u16], format: Format) -> TestCluster {
+fn cluster_with_sessions(workers: &[u16]) -> TestCluster {
     let configs: Vec<_> =
         workers.iter().map(|&workers| NodeConfig { workers, ..NodeConfig::default() }).collect();
     let mut c = TestCluster::connected(&configs);
-    c.nodes.iter_mut().for_each(|node| node.send_to_all_shards(|| ShardMessage::SetFormat(format)));
     (0..300).for_each(|flow| assert!(c.send_packet(0, flow, true)));
     c.run_for_ms(3_000);
     c
@@ -50,7 +49,7 @@ fn set_aggressive(c: &mut TestCluster, node: usize, aggressive_ageing: bool) {
 #[test]
 fn lost_sessions_return_on_owner_and_replica() {
     for (workers, loser) in [([1, 1], 1), ([3, 2], 0), ([2, 3], 1)] {
-        let mut c = cluster_with_sessions(&workers, Format::NEWEST);
+        let mut c = cluster_with_sessions(&workers);
         let (lost, lost_at) = (forget(&mut c, loser, 20), c.now_ms);
         c.run_for_ms(12_000);
         for node in [0, 1] {
@@ -64,7 +63,7 @@ fn lost_sessions_return_on_owner_and_replica() {
 // The owner sees no packets and sends nothing. Fails if the node keeps refusing the forwarder's refreshes.
 #[test]
 fn replica_discarded_during_link_failure_returns() {
-    let mut c = cluster_with_sessions(&[1, 1, 1], Format::NEWEST);
+    let mut c = cluster_with_sessions(&[1, 1, 1]);
     let keep_busy = |c: &mut TestCluster, seconds| {
         for _ in 0..seconds {
             assert!(c.send_packet(1, 7, true));
@@ -85,7 +84,7 @@ fn replica_discarded_during_link_failure_returns() {
 // Fails if an update that is only in flight counts as a difference.
 #[test]
 fn churn_causes_no_repairs() {
-    let mut c = cluster_with_sessions(&[2, 3, 1], Format::NEWEST);
+    let mut c = cluster_with_sessions(&[2, 3, 1]);
     c.set_delay(0, 1, 150);
     c.set_delay(2, 0, 60);
     let start = c.now_ms;
@@ -103,7 +102,7 @@ fn churn_causes_no_repairs() {
 
 #[test]
 fn aggressively_ageing_table_is_not_refilled() {
-    let mut c = cluster_with_sessions(&[1, 1], Format::NEWEST);
+    let mut c = cluster_with_sessions(&[1, 1]);
     let lost_at = c.now_ms;
     forget(&mut c, 1, 100);
     set_aggressive(&mut c, 1, true);
@@ -115,18 +114,10 @@ fn aggressively_ageing_table_is_not_refilled() {
     assert_eq!(c.flows(1).len(), 300);
 }
 
-#[test]
-fn older_format_compares_nothing() {
-    let mut c = cluster_with_sessions(&[1, 1], Format(7));
-    let sent = c.peer_status(0, 1).sent.batches;
-    c.run_for_ms(25_000);
-    assert_eq!(c.peer_status(0, 1).sent.batches, sent);
-}
-
 // Fails if the new node gets the counters of the former member, or is not resynced.
 #[test]
 fn new_node_reuses_peer_index() {
-    let mut c = cluster_with_sessions(&[1, 1], Format::NEWEST);
+    let mut c = cluster_with_sessions(&[1, 1]);
     forget(&mut c, 1, 5);
     c.run_until("the repair", |c| repaired(c, 0) == 5);
     c.disconnect(0, 1);
@@ -141,7 +132,7 @@ fn new_node_reuses_peer_index() {
 // Fails if sizes that a peer chooses are used unchecked.
 #[test]
 fn impossible_steps_are_ignored() {
-    let mut c = cluster_with_sessions(&[1, 1], Format::NEWEST);
+    let mut c = cluster_with_sessions(&[1, 1]);
     c.nodes[0].stopped = true;
     c.connect(0, 1);
     let (mut writer, start) = (BatchWriter::new(0), c.now_ms);

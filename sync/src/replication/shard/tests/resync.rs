@@ -208,7 +208,7 @@ fn restarted_peer_gets_full_resync() {
     assert_eq!(resync_count(&cluster, 0, 1, ResyncReason::Joined), 2);
 }
 
-/// Release 0.7.0 begins another resync right after the end of a long one. Fails if that cancels the sweep.
+/// A peer begins another resync right after the end of a long one. Fails if that cancels the sweep.
 #[test]
 fn next_resync_does_not_cancel_sweep() {
     let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);

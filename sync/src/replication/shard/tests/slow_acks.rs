@@ -8,10 +8,6 @@ use tidegate_dataplane::route::PortId;
 fn balanced_pair(settings: &str) -> TestCluster {
     let mut cluster = TestCluster::connected(&[NodeConfig::default(); 2]);
     apply_replication_settings(&mut cluster, settings);
-    cluster
-        .nodes
-        .iter_mut()
-        .for_each(|node| node.send_to_all_shards(|| ShardMessage::SetFormat(Format::NEWEST)));
     let addresses =
         VirtualAddresses { balanced_ports: [(PortId(0), GroupId(1))].into(), ..Default::default() };
     let engine = &mut cluster.nodes[0].workers[0].engine;

@@ -1,4 +1,4 @@
-//! Tests that a shard sends the uplinks of its sessions only in a cluster format that includes them.
+//! Tests that a shard sends the uplinks of its sessions to its peers.
 
 use super::super::*;
 use super::harness::*;
@@ -26,27 +26,10 @@ fn next_received_uplink(cluster: &mut TestCluster, n: u16) -> SessionUplink {
     panic!("flow {n} was not replicated");
 }
 
-/// Fails if uplinks are sent before the format is known or in format 6, or if an existing link ignores the
-/// change to format 7.
-#[test]
-fn uplinks_are_sent_from_format_7() {
-    let mut cluster = connected_pair();
-    for (n, format, is_sent) in [(0, None, false), (1, Some(Format(6)), false), (2, Some(Format(7)), true)] {
-        if let Some(format) = format {
-            cluster.nodes[0].send_to_all_shards(|| ShardMessage::SetFormat(format));
-        }
-        cluster.run_for_ms(1);
-        assert!(cluster.send_packet(0, n, true));
-        let uplink = next_received_uplink(&mut cluster, n);
-        assert_eq!(uplink != SessionUplink::Unpinned, is_sent, "{format:?}: {uplink:?}");
-    }
-}
-
-/// Fails if a new link forgets the cluster format, or if a resync omits the uplinks.
+/// Fails if a change or a resync omits the uplinks.
 #[test]
 fn restarted_peer_receives_uplinks() {
     let mut cluster = connected_pair();
-    cluster.nodes[0].send_to_all_shards(|| ShardMessage::SetFormat(Format::NEWEST));
     cluster.run_for_ms(1);
     assert!(cluster.send_packet(0, 0, true));
     let uplink = next_received_uplink(&mut cluster, 0);
