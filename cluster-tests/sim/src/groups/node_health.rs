@@ -16,7 +16,6 @@ use tidegate_health::route_failover::GroupState;
 use tidegate_health::service::{ServiceHealth, ServiceStanding};
 use tidegate_health::verdict;
 use tidegate_rules::RedundancyGroup;
-use tidegate_sync::format::Format;
 
 pub(super) const SERVICE: &str = "dhcp";
 /// Each interface is in a zone of the same name.
@@ -82,11 +81,11 @@ impl NodeHealth {
             issues: self.comparison.node_wide_issues.clone(),
             issues_by_group: self.group_health.iter().map(|it| (GROUP.0, it.issues.clone())).collect(),
             fitness: self.fitness,
-            ranking: Some(Ranking {
-                services: Some(self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect()),
+            ranking: Ranking {
+                services: self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect(),
                 uplink_ports: self.comparison.uplink_ports.clone(),
                 groups: self.group_health.iter().map(|it| (GROUP.0, it.ranking)).collect(),
-            }),
+            },
             ..NodeReadiness::default()
         }
     }
@@ -165,7 +164,6 @@ impl NodeHealth {
             advert: node.detector.forwarding_advert(id),
         });
         let view = PeerView {
-            format: Format::NEWEST,
             local_id: node.local.node,
             local: &self.report(),
             is_active: node.is_active(now),
