@@ -16,7 +16,6 @@ use tidegate_health::route_failover::GroupState;
 use tidegate_health::service::{ServiceHealth, ServiceStanding};
 use tidegate_health::verdict;
 use tidegate_rules::RedundancyGroup;
-use tidegate_sync::format::Format;
 
 pub(super) const SERVICE: &str = "dhcp";
 /// Each interface is in a zone of the same name.
@@ -53,7 +52,6 @@ impl Faults {
 #[derive(Default)]
 pub(super) struct NodeHealth {
     pub(super) faults: Faults,
-    pub(super) is_older_release: bool,
     pub(super) announces_routes: bool,
     comparator: PeerComparator,
     comparison: ReadinessComparison,
@@ -83,18 +81,17 @@ impl NodeHealth {
             issues: self.comparison.node_wide_issues.clone(),
             issues_by_group: self.group_health.iter().map(|it| (GROUP.0, it.issues.clone())).collect(),
             fitness: self.fitness,
-            ranking: (!self.is_older_release).then(|| Ranking {
-                services: Some(self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect()),
+            ranking: Ranking {
+                services: self.faults.service.map(|it| (SERVICE.into(), it)).into_iter().collect(),
                 uplink_ports: self.comparison.uplink_ports.clone(),
                 groups: self.group_health.iter().map(|it| (GROUP.0, it.ranking)).collect(),
-            }),
+            },
             ..NodeReadiness::default()
         }
     }
 
     pub(super) fn compare(&mut self, reports: Vec<(u16, NodeReadiness)>, now: Now) {
-        for (peer, mut report) in reports {
-            report.ranking.take_if(|_| self.is_older_release);
+        for (peer, report) in reports {
             self.comparator.record_report(peer, report, now);
         }
         self.comparison = self.comparator.compare(&self.report(), &PORTS.map(String::from), Vec::new(), now);
@@ -167,7 +164,6 @@ impl NodeHealth {
             advert: node.detector.forwarding_advert(id),
         });
         let view = PeerView {
-            format: Format::NEWEST,
             local_id: node.local.node,
             local: &self.report(),
             is_active: node.is_active(now),
@@ -177,8 +173,7 @@ impl NodeHealth {
         };
         let mut conditions: Vec<Condition> =
             self.faults.is_drained.then_some(Condition::Drained).into_iter().collect();
-        node.forwarding_advert =
-            Some(view.add_conditions(&mut conditions)).filter(|_| !self.is_older_release);
+        node.forwarding_advert = Some(view.add_conditions(&mut conditions));
         self.fitness = verdict::fitness(&conditions);
         self.announces_routes = verdict::route_withdrawal_reason(&conditions).is_none();
     }
