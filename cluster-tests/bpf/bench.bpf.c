@@ -5,10 +5,8 @@
 // - `multiply` broadcasts a trigger frame to all slots of `copies`, which point to the same interface.
 // - `generate` runs for each slot and rewrites the clone into a frame of the next flow, unless `left_out`
 //   says to discard it. Flow numbers wrap around. Each flow is one UDP tuple, and its checksums are valid.
-// - `generate_syn` can take the place of `generate`. It makes TCP SYNs from random forged sources.
-// - `open_connection` can also take its place. It makes the SYN of the next flow for `connections.bpf.c`.
-// - `sink` counts frames that carry `MARK`, in total and for a sample of flows. It then drops them, or
-//   reflects them if `answers` is set. It also counts and drops replies to forged sources.
+// - `open_connection` can take its place. It makes the SYN of the next flow for `connections.bpf.c`.
+// - `sink` counts frames that carry `MARK`, in total and for a sample of flows. It then drops them.
 // - `pass` lets the receiving end of a veth pair accept frames sent by XDP and hand them to the kernel.
 #include "frames.h"
 
@@ -23,20 +21,12 @@
 #define COPIES 64
 // The EtherType of trigger frames: Local Experimental EtherType 1.
 #define TRIGGER 0x88b5
-// A paced generator that falls further behind than this skips the excess instead of catching up.
-#define LATE_MAX_NS 1000000
-// Forged sources are in 10.128.0.0/9. Must match `FORGED_SOURCE_PREFIX` in `frames.rs`.
-#define FORGED_NETWORK 0x0a800000
-#define FORGED_HOST_MASK 0x007fffff
 
 const volatile __u32 CLIENT_BASE = 0;
 const volatile __u32 SERVER = 0;
 const volatile __u32 SERVER_PORT = 0;
 const volatile __u32 FLOWS = 1;
 const volatile __u32 SAMPLE_EVERY = 1;
-const volatile __u32 REVERSE = 0;
-// The interval between frames. 0 means as fast as possible.
-const volatile __u64 GAP_NS = 0;
 const volatile __u64 DESTINATION_MAC = 0;
 const volatile __u64 SOURCE_MAC = 0;
 
@@ -75,14 +65,6 @@ struct {
 	__type(value, __u64);
 } frames SEC(".maps");
 
-// The number of frames to forged sources that the sink has dropped.
-struct {
-	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, __u64);
-} forged_replies SEC(".maps");
-
 // The number of the next frame. Not per-CPU: a generator runs on only one CPU at a time, but may migrate.
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
@@ -99,13 +81,6 @@ struct {
 	__type(key, __u32);
 	__type(value, __u64);
 } left_out SEC(".maps");
-
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, __u64);
-} due_ns SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_DEVMAP);
@@ -136,25 +111,6 @@ struct {
 	__type(value, __u64);
 } probes_arrived SEC(".maps");
 
-struct {
-	__uint(type, BPF_MAP_TYPE_ARRAY);
-	__uint(max_entries, 1);
-	__type(key, __u32);
-	__type(value, __u64);
-} answers SEC(".maps");
-
-// Busy-waits until the next frame is due.
-static __always_inline void wait_due(__u64 *due)
-{
-	__u64 now = bpf_ktime_get_ns();
-
-	if (*due + LATE_MAX_NS < now)
-		*due = now - LATE_MAX_NS;
-	for (int i = 0; i < 4096 && bpf_ktime_get_ns() < *due; i++)
-		;
-	*due += GAP_NS;
-}
-
 SEC("xdp")
 int multiply(struct xdp_md *ctx)
 {
@@ -165,23 +121,19 @@ int multiply(struct xdp_md *ctx)
 	return bpf_redirect_map(&copies, 0, BPF_F_BROADCAST);
 }
 
-// Waits until the next frame is due, counts it and stores its number. Returns 0 if this clone must be
-// discarded instead.
+// Counts the next frame and stores its number. Returns 0 if this clone must be discarded instead.
 static __always_inline int claim_frame(__u64 *frame_number)
 {
 	__u32 zero = 0;
 	__u64 *next = bpf_map_lookup_elem(&next_frame, &zero);
 	__u64 *to_discard = bpf_map_lookup_elem(&left_out, &zero);
-	__u64 *due = bpf_map_lookup_elem(&due_ns, &zero);
 
-	if (!next || !to_discard || !due)
+	if (!next || !to_discard)
 		return 0;
 	if (*to_discard) {
 		*to_discard -= 1;
 		return 0;
 	}
-	if (GAP_NS)
-		wait_due(due);
 	*frame_number = *next;
 	*next += 1;
 	return 1;
@@ -213,7 +165,7 @@ SEC("xdp/devmap")
 int generate(struct xdp_md *ctx)
 {
 	struct frame *frame = (void *)(long)ctx->data;
-	__u32 number, client, client_port, source, destination, source_port, destination_port;
+	__u32 number, client, client_port;
 	__u64 frame_number;
 	__u32 addresses;
 
@@ -224,18 +176,14 @@ int generate(struct xdp_md *ctx)
 	number = frame_number % FLOWS;
 	client = CLIENT_BASE + (number >> PORT_BITS);
 	client_port = FIRST_PORT + (number & ((1 << PORT_BITS) - 1));
-	source = REVERSE ? SERVER : client;
-	destination = REVERSE ? client : SERVER;
-	source_port = REVERSE ? SERVER_PORT : client_port;
-	destination_port = REVERSE ? client_port : SERVER_PORT;
-	addresses = sum_halves(source) + sum_halves(destination);
+	addresses = sum_halves(client) + sum_halves(SERVER);
 
-	set_headers(frame, 17, 46, source, destination);
-	frame->udp.source = bpf_htons(source_port);
-	frame->udp.dest = bpf_htons(destination_port);
+	set_headers(frame, 17, 46, client, SERVER);
+	frame->udp.source = bpf_htons(client_port);
+	frame->udp.dest = bpf_htons(SERVER_PORT);
 	frame->udp.len = bpf_htons(26);
 	frame->udp.check = bpf_htons(
-		fold(addresses + 17 + 26 + 26 + source_port + destination_port + sum_halves(MARK) + sum_halves(number)));
+		fold(addresses + 17 + 26 + 26 + client_port + SERVER_PORT + sum_halves(MARK) + sum_halves(number)));
 	frame->mark = bpf_htonl(MARK);
 	frame->flow = bpf_htonl(number);
 	__builtin_memset(frame->rest, 0, sizeof(frame->rest));
@@ -263,23 +211,6 @@ static __always_inline void set_syn(struct syn_frame *syn, __u32 source, __u32 s
 	syn->urgent_pointer = 0;
 	syn->mss_option = bpf_htonl(SYN_MSS_OPTION);
 	syn->padding = 0;
-}
-
-SEC("xdp/devmap")
-int generate_syn(struct xdp_md *ctx)
-{
-	struct syn_frame *syn = (void *)(long)ctx->data;
-	__u32 source, sequence;
-	__u64 frame_number;
-
-	if ((void *)(syn + 1) > (void *)(long)ctx->data_end)
-		return XDP_ABORTED;
-	if (!claim_frame(&frame_number))
-		return XDP_DROP;
-	source = FORGED_NETWORK | (bpf_get_prandom_u32() & FORGED_HOST_MASK);
-	sequence = bpf_get_prandom_u32();
-	set_syn(syn, source, FIRST_PORT + (sequence & ((1 << PORT_BITS) - 1)), sequence);
-	return XDP_PASS;
 }
 
 SEC("xdp/devmap")
@@ -311,41 +242,6 @@ static __always_inline void record_probe(const struct frame *frame)
 	}
 }
 
-// Reflects the frame to its sender. Swapping addresses and ports leaves the checksums valid.
-static __always_inline int reflect(struct frame *frame)
-{
-	__u8 mac[ETH_ALEN];
-	__be32 address = frame->ip.saddr;
-	__be16 port = frame->udp.source;
-
-	__builtin_memcpy(mac, frame->eth.h_source, ETH_ALEN);
-	__builtin_memcpy(frame->eth.h_source, frame->eth.h_dest, ETH_ALEN);
-	__builtin_memcpy(frame->eth.h_dest, mac, ETH_ALEN);
-	frame->ip.saddr = frame->ip.daddr;
-	frame->ip.daddr = address;
-	frame->udp.source = frame->udp.dest;
-	frame->udp.dest = port;
-	return XDP_TX;
-}
-
-// Counts and drops a frame that is addressed to a forged source, and passes any other frame. Such a reply can
-// be shorter than `struct frame`, because veth adds no padding.
-static __always_inline int drop_if_forged_reply(struct xdp_md *ctx)
-{
-	struct frame *frame = (void *)(long)ctx->data;
-	__u32 zero = 0;
-	__u64 *count;
-
-	if ((void *)frame + sizeof(struct ethhdr) + sizeof(struct iphdr) > (void *)(long)ctx->data_end ||
-	    frame->eth.h_proto != bpf_htons(ETH_P_IP) ||
-	    (bpf_ntohl(frame->ip.daddr) & ~FORGED_HOST_MASK) != FORGED_NETWORK)
-		return XDP_PASS;
-	count = bpf_map_lookup_elem(&forged_replies, &zero);
-	if (count)
-		*count += 1;
-	return XDP_DROP;
-}
-
 SEC("xdp")
 int sink(struct xdp_md *ctx)
 {
@@ -354,13 +250,13 @@ int sink(struct xdp_md *ctx)
 	__u64 *count;
 
 	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IP))
-		return drop_if_forged_reply(ctx);
+		return XDP_PASS;
 	if (frame->mark == bpf_htonl(PROBE)) {
 		record_probe(frame);
 		return XDP_DROP;
 	}
 	if (frame->mark != bpf_htonl(MARK))
-		return drop_if_forged_reply(ctx);
+		return XDP_PASS;
 	count = bpf_map_lookup_elem(&frames, &zero);
 	if (count)
 		*count += 1;
@@ -371,8 +267,7 @@ int sink(struct xdp_md *ctx)
 		if (count)
 			__sync_fetch_and_add(count, 1);
 	}
-	count = bpf_map_lookup_elem(&answers, &zero);
-	return count && *count ? reflect(frame) : XDP_DROP;
+	return XDP_DROP;
 }
 
 SEC("xdp")

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use tidegate_lab::bench;
-use tidegate_lab::bench::raw_afxdp::{self, RawPort};
 use tidegate_lab::lab::link::{self, LinkChange, LinkRequest};
 use tidegate_lab::lab::{self, Forwarder, GatewayMode, Lab, LabSpec, Routing};
 use tidegate_lab::simulate::{self, SimKind};
@@ -69,23 +68,13 @@ enum LabCommand {
     Stacks,
     /// Print the names of the labs that are up.
     List,
-    /// Forward between two interfaces with `afxdp` alone, as a baseline for benchmarks.
-    #[command(hide = true)]
-    RawForward {
-        /// The CPU to run on.
-        #[arg(long)]
-        cpu: usize,
-        /// Both interfaces, each as interface,destination-MAC,source-MAC.
-        #[arg(num_args = 2, value_parser = parse_raw_port)]
-        ports: Vec<RawPort>,
-    },
     /// Run the benchmarks against their baselines, write target/bench/report.json, and print a table.
     Bench {
         /// Check within seconds that the benchmarks work. Writes target/bench/quick.json and checks no targets.
         #[arg(long)]
         quick: bool,
         /// Run only this benchmark, or with `readme` those of the README's table. May be repeated.
-        #[arg(long, value_name = "NAME", value_parser = clap::builder::PossibleValuesParser::new(bench::BENCHMARKS.map(|(name, _)| name).into_iter().chain([bench::readme_table::SELECTION])))]
+        #[arg(long, value_name = "NAME", value_parser = clap::builder::PossibleValuesParser::new(bench::selections()))]
         only: Vec<String>,
     },
     /// Print the instruction counts of `make bench-instructions` as JSON, in its emulated machine.
@@ -109,7 +98,6 @@ enum LabCommand {
     ///
     /// Prints the seed, then one line per round. Evidence from a failed round is saved under target/chaos.
     /// Exits with 0 only if no round failed.
-    #[command(alias = "luck")]
     Chaos(ChaosArgs),
     /// Demonstrate the main features with real traffic, in under a minute. Exits with 0 only if all checks pass.
     Demo,
@@ -257,23 +245,6 @@ enum RoutingArg {
     Virtual,
 }
 
-fn parse_raw_port(text: &str) -> Result<RawPort, String> {
-    let mac = |text: &str| -> Option<[u8; 6]> {
-        let bytes: Option<Vec<u8>> = text.split(':').map(|byte| u8::from_str_radix(byte, 16).ok()).collect();
-        bytes?.try_into().ok()
-    };
-    let parts: Vec<_> = text.split(',').collect();
-    match parts[..] {
-        [ifname, destination, source] => match (mac(destination), mac(source)) {
-            (Some(destination_mac), Some(source_mac)) => {
-                Ok(RawPort { ifname: ifname.into(), destination_mac, source_mac })
-            }
-            _ => Err("a MAC is six bytes in hexadecimal, joined by ':'".into()),
-        },
-        _ => Err("write interface,destination-MAC,source-MAC".into()),
-    }
-}
-
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.verb {
@@ -282,10 +253,6 @@ fn main() -> ExitCode {
         LabCommand::Route { name, via } => route(&name, &via),
         LabCommand::Link(link) => link.run(),
         LabCommand::Relay { name } => StopFlag::on_signals().and_then(|stop| link::run_relay(&name, &stop)),
-        LabCommand::RawForward { cpu, ports } => match <[RawPort; 2]>::try_from(ports) {
-            Ok(ports) => raw_afxdp::forward(ports, cpu),
-            Err(_) => unreachable!("clap takes exactly two"),
-        },
         LabCommand::Bench { quick, only } => {
             StopFlag::on_signals().and_then(|stop| bench::run(quick, &only, &stop))
         }

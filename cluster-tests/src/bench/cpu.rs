@@ -58,7 +58,7 @@ pub(super) fn own_run_time_ns() -> Result<u64, LabError> {
     read_run_time_ns(Path::new("/proc/thread-self"))
 }
 
-pub(super) fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
+fn read_run_time_ns(thread_dir: &Path) -> Result<u64, LabError> {
     let path: PathBuf = thread_dir.join("schedstat");
     let text: String = read_file(&path)?;
     parse_run_time_ns(&text)

@@ -47,10 +47,8 @@ pub enum ForwarderKind {
     BareRedirect,
     /// The same at the TC hook.
     BareTcRedirect,
-    /// The daemon with the XDP fast path disabled.
-    EngineOnly,
-    /// A bare forwarder that uses only `afxdp`.
-    RawAfXdp,
+    /// No forwarder, for a caller that connects the hosts itself.
+    Absent,
     /// The kernel with nf_conntrack and equivalent rules.
     Conntrack,
     /// The same, with an nftables flowtable for established flows.
@@ -61,7 +59,7 @@ pub enum ForwarderKind {
 
 impl ForwarderKind {
     pub(super) fn has_sessions(self) -> bool {
-        !matches!(self, ForwarderKind::RawAfXdp | ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect)
+        !matches!(self, ForwarderKind::Absent | ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect)
     }
 
     /// Returns the name used in reports.
@@ -71,8 +69,7 @@ impl ForwarderKind {
             ForwarderKind::TcMode => "tc_mode",
             ForwarderKind::BareRedirect => redirect::BASELINE_NAME,
             ForwarderKind::BareTcRedirect => "bare_tc_redirect",
-            ForwarderKind::EngineOnly => "engine",
-            ForwarderKind::RawAfXdp => "raw_afxdp",
+            ForwarderKind::Absent => "absent",
             ForwarderKind::Conntrack => "nf_conntrack",
             ForwarderKind::Flowtable => "flowtable",
             ForwarderKind::OpenVSwitch => "openvswitch",
@@ -120,9 +117,8 @@ impl ForwarderLab {
             lab,
         };
         match kind {
-            // The raw forwarder runs only during a measurement, and needs neither routes nor neighbours.
-            ForwarderKind::RawAfXdp => return Ok(forwarder),
-            ForwarderKind::Tidegate | ForwarderKind::EngineOnly => {}
+            ForwarderKind::Absent => return Ok(forwarder),
+            ForwarderKind::Tidegate => {}
             ForwarderKind::BareRedirect | ForwarderKind::BareTcRedirect => {
                 let hosts = [forwarder.lab.server(), forwarder.lab.client()];
                 for (ports, host) in [["outside", "inside"], ["inside", "outside"]].into_iter().zip(&hosts) {
@@ -278,8 +274,8 @@ fn start_lab(
     stop: &StopFlag,
 ) -> Result<Lab, LabError> {
     let forwarder = match kind {
-        ForwarderKind::Tidegate | ForwarderKind::TcMode | ForwarderKind::EngineOnly => Forwarder::Tidegate,
-        ForwarderKind::RawAfXdp
+        ForwarderKind::Tidegate | ForwarderKind::TcMode => Forwarder::Tidegate,
+        ForwarderKind::Absent
         | ForwarderKind::BareRedirect
         | ForwarderKind::BareTcRedirect
         | ForwarderKind::OpenVSwitch => Forwarder::External,
@@ -296,11 +292,6 @@ fn start_lab(
         extra_port_config: if kind == ForwarderKind::TcMode { "hook = \"tc\"\n" } else { "" },
         cpus: Some(vec![forwarder_cpu() as u32]),
         policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
-        extra_node_config: if kind == ForwarderKind::EngineOnly {
-            "[express]\nmode = \"off\"\n".into()
-        } else {
-            String::new()
-        },
         ..LabSpec::new(format!("b{}-{short_name}{number}", std::process::id()))
     };
     Lab::up(spec, stop, |_| ())

@@ -14,10 +14,8 @@ pub(super) const BPF_OBJECT: &[u8] = aya::include_bytes_aligned!(concat!(env!("O
 /// The number of flows that the sink counts individually, spread evenly over all flows.
 const SAMPLED_FLOW_COUNT: u32 = 16;
 /// The number of flows per client address. Must match `PORT_BITS` in `bpf/frames.h`.
-pub(super) const FLOWS_PER_ADDRESS: u32 = 1 << 14;
+const FLOWS_PER_ADDRESS: u32 = 1 << 14;
 const FIRST_CLIENT_PORT: u16 = 1024;
-/// The source addresses of forged SYNs. Must match `FORGED_NETWORK` in `bpf/bench.bpf.c`.
-pub(super) const FORGED_SOURCE_PREFIX: &str = "10.128.0.0/9";
 
 /// The flows of a benchmark: UDP tuples from many clients to one server port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,25 +74,9 @@ impl FrameSink {
         })?
     }
 
-    /// Sets whether the sink reflects frames to the sender in addition to counting them.
-    pub(super) fn set_reflect(&mut self, enabled: bool) -> Result<(), LabError> {
-        let map = self.program.map_mut("answers").ok_or_else(|| missing_symbol_error("answers"))?;
-        let mut map: Array<&mut MapData, u64> = map.try_into().map_err(bpf_error)?;
-        map.set(0, u64::from(enabled), 0).map_err(bpf_error)
-    }
-
     /// Returns the number of frames received so far.
     pub fn frame_count(&self) -> Result<u64, LabError> {
-        self.sum_over_cpus("frames")
-    }
-
-    /// Returns the number of frames to [`FORGED_SOURCE_PREFIX`] that the sink has dropped so far.
-    pub(super) fn forged_reply_count(&self) -> Result<u64, LabError> {
-        self.sum_over_cpus("forged_replies")
-    }
-
-    fn sum_over_cpus(&self, map_name: &str) -> Result<u64, LabError> {
-        let map = self.program.map(map_name).ok_or_else(|| missing_symbol_error(map_name))?;
+        let map = self.program.map("frames").ok_or_else(|| missing_symbol_error("frames"))?;
         let counts: PerCpuArray<&MapData, u64> = map.try_into().map_err(bpf_error)?;
         Ok(counts.get(&0, 0).map_err(bpf_error)?.iter().sum())
     }

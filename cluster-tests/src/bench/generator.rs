@@ -43,14 +43,6 @@ const GENERATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A trigger that has not produced its frames within this time is considered lost and is sent again.
 const TRIGGER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Direction {
-    /// From the clients to the server.
-    Forward,
-    /// From the server to the clients.
-    Reply,
-}
-
 /// Generates frames on an interface. Create and use it on a thread in the sending host's namespace. A
 /// namespace can have only one generator at a time.
 pub struct FrameGenerator {
@@ -66,27 +58,13 @@ pub struct FrameGenerator {
 }
 
 impl FrameGenerator {
-    /// Loads the generator for an interface in the calling thread's namespace. Frames are spaced `gap` apart,
-    /// or sent as fast as possible if `gap` is zero.
+    /// Loads the generator for an interface in the calling thread's namespace.
     pub fn load(
         flows: &BenchFlows,
-        direction: Direction,
-        gap: Duration,
         ifname: &str,
         destination_mac: [u8; 6],
     ) -> Result<FrameGenerator, LabError> {
-        FrameGenerator::load_program("generate", flows, direction, gap, ifname, destination_mac)
-    }
-
-    /// Like [`FrameGenerator::load`], but each frame is a TCP SYN from a random forged source to the server
-    /// and port of `flows`.
-    pub(super) fn load_forged_syns(
-        flows: &BenchFlows,
-        gap: Duration,
-        ifname: &str,
-        destination_mac: [u8; 6],
-    ) -> Result<FrameGenerator, LabError> {
-        FrameGenerator::load_program("generate_syn", flows, Direction::Forward, gap, ifname, destination_mac)
+        FrameGenerator::load_program("generate", flows, ifname, destination_mac)
     }
 
     /// Like [`FrameGenerator::load`], but each frame is the TCP SYN of the next flow, for the endpoints in
@@ -96,39 +74,25 @@ impl FrameGenerator {
         ifname: &str,
         destination_mac: [u8; 6],
     ) -> Result<FrameGenerator, LabError> {
-        let gap: Duration = Duration::ZERO;
-        FrameGenerator::load_program(
-            "open_connection",
-            flows,
-            Direction::Forward,
-            gap,
-            ifname,
-            destination_mac,
-        )
+        FrameGenerator::load_program("open_connection", flows, ifname, destination_mac)
     }
 
     fn load_program(
         program_name: &str,
         flows: &BenchFlows,
-        direction: Direction,
-        gap: Duration,
         ifname: &str,
         destination_mac: [u8; 6],
     ) -> Result<FrameGenerator, LabError> {
         let ifindex = nix::net::if_::if_nametoindex(ifname)
             .map_err(|errno| LabError::system(format!("find {ifname}"), errno))?;
-        let reverse = u32::from(direction == Direction::Reply);
         let (base, server) = (u32::from(flows.client_base), u32::from(flows.server));
         let server_port = u32::from(flows.server_port);
-        let gap_ns = u64::try_from(gap.as_nanos()).unwrap_or(u64::MAX);
         let (destination, source) = (mac_to_u64(destination_mac), mac_to_u64(mac_in_current_netns(ifname)?));
         let mut program = EbpfLoader::new()
             .override_global("CLIENT_BASE", &base, true)
             .override_global("SERVER", &server, true)
             .override_global("SERVER_PORT", &server_port, true)
             .override_global("FLOWS", &flows.count, true)
-            .override_global("REVERSE", &reverse, true)
-            .override_global("GAP_NS", &gap_ns, true)
             .override_global("DESTINATION_MAC", &destination, true)
             .override_global("SOURCE_MAC", &source, true)
             .load(BPF_OBJECT)

@@ -8,14 +8,11 @@ pub mod connections;
 mod cpu;
 pub mod etcd;
 pub mod flood;
-pub mod forward;
 mod forwarder_lab;
 pub mod frames;
 pub mod generator;
 pub mod inproc;
 pub mod instructions;
-pub mod listing;
-pub mod nat;
 pub mod nat64;
 mod nat64_lab;
 mod netfilter;
@@ -23,16 +20,13 @@ pub mod new_flows;
 mod ovs;
 pub mod policy_apply;
 pub mod policy_commit;
-pub mod raw_afxdp;
 pub mod readme_table;
 mod receive_thread;
 pub mod redirect;
 pub mod replication;
 pub mod report;
-pub mod route_churn;
 pub mod rtt;
 pub mod rule_match;
-pub mod scraping;
 pub mod testbed;
 pub mod tunnels;
 
@@ -41,7 +35,7 @@ use std::time::Duration;
 
 use crate::LabError;
 use crate::sys::{StopFlag, require_release_builds, require_root};
-use replication::{asymmetric, cpu_cost, failover, first_sync, forwarding, setup_rate, takeover};
+use replication::{cpu_cost, failover, first_sync, setup_rate};
 use report::{BenchReport, BenchRow, REPORT_PATH};
 
 /// The report rows of a benchmark, or an error if its setup or a sanity check failed.
@@ -50,26 +44,16 @@ pub type BenchResult = Result<Vec<BenchRow>, LabError>;
 /// The entry point of a benchmark. The callback receives progress messages.
 type BenchFn = fn(&BenchScale, &StopFlag, &mut dyn FnMut(&str)) -> BenchResult;
 
-/// All benchmarks in execution order, with the names that `--only` accepts.
-pub const BENCHMARKS: [(&str, BenchFn); 29] = [
+/// All benchmarks in execution order, with their names.
+pub const BENCHMARKS: [(&str, BenchFn); 19] = [
     (closed_loop::NAME, closed_loop::run),
-    (forward::NAME, forward::run),
     (new_flows::NAME, new_flows::run),
-    (nat::NAME, nat::run),
     (nat64::NAME, nat64::run),
-    (asymmetric::NAME, asymmetric::run),
-    (route_churn::NAME, route_churn::run),
     (bulk_tcp::NAME, bulk_tcp::run),
     (connect_rate::NAME, connect_rate::run),
     (connections::NAME, connections::run),
-    (listing::NAME, listing::run),
-    (scraping::NAME, scraping::run),
-    (flood::NAME, flood::run),
     (rtt::NAME, rtt::run),
-    ("inproc", |scale, _, progress| {
-        progress("in process: table_lookup, table_insert, sweep, bytes_per_session");
-        Ok(inproc::run(!scale.is_full_run))
-    }),
+    (inproc::NAME, |scale, _, progress| Ok(inproc::run(scale, progress))),
     (rule_match::NAME, |scale, _, progress| Ok(rule_match::run(scale, progress))),
     (policy_commit::NAME, policy_commit::run),
     (policy_apply::NAME, policy_apply::run),
@@ -77,14 +61,16 @@ pub const BENCHMARKS: [(&str, BenchFn); 29] = [
     (replication::connections::NAME, replication::connections::run),
     (cpu_cost::NAME, cpu_cost::run),
     (first_sync::NAME, first_sync::run),
-    (takeover::NAME, takeover::run),
     (failover::NAME, failover::run),
     (balance::NAME, balance::run),
-    (forwarding::NAME, forwarding::run),
     (tunnels::wireguard::NAME, tunnels::wireguard::run),
     (tunnels::wireguard_failover::NAME, tunnels::wireguard_failover::run),
-    (tunnels::NAME, tunnels::run),
 ];
+
+/// Returns the names that `--only` accepts: those of the benchmarks, and two that select several.
+pub fn selections() -> impl Iterator<Item = &'static str> {
+    BENCHMARKS.into_iter().map(|(name, _)| name).chain([tunnels::NAME, readme_table::SELECTION])
+}
 
 /// The size and duration of the benchmarks.
 #[derive(Debug, Clone, Copy)]
@@ -137,12 +123,6 @@ impl BenchScale {
     /// Returns the pass threshold for a ratio, or `None` in a quick run.
     fn threshold(&self, ratio: f64) -> Option<f64> {
         self.is_full_run.then_some(ratio)
-    }
-
-    /// Returns the flow counts to measure, with their labels.
-    fn flow_counts(&self) -> Vec<(&'static str, u32)> {
-        let counts = [("1k", 1_000), ("100k", 100_000), ("1M", 1_000_000)];
-        counts.into_iter().take(if self.is_full_run { 3 } else { 2 }).collect()
     }
 }
 

@@ -94,7 +94,7 @@ impl SysctlGuard {
         }
     }
 
-    pub(super) fn set(path: &'static str, value: u64) -> Result<SysctlGuard, LabError> {
+    fn set(path: &'static str, value: u64) -> Result<SysctlGuard, LabError> {
         let path = Path::new(path);
         let original = read_file(path)?.trim().to_owned();
         write_file(path, &value.to_string())?;

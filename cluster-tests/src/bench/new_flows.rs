@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use super::forwarder_lab::ForwarderLab;
 use super::frames::BenchFlows;
-use super::generator::Direction;
 use super::ovs::RunGuard;
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{ForwarderKind, Testbed};
@@ -24,9 +23,9 @@ pub const NAME: &str = "forward_new_flows";
 /// The minimum ratio of Tidegate's rate to that of nf_conntrack.
 const MIN_RATE_RATIO: f64 = 2.5;
 /// The capacity of every table. It exceeds the number of sessions that any forwarder creates in a run.
-pub(super) const SESSION_CAPACITY: u32 = 4_000_000;
+const SESSION_CAPACITY: u32 = 4_000_000;
 /// The generator's flow count. It exceeds the number of frames in a run, so that no flow repeats.
-pub(super) const FLOW_COUNT: u32 = 32_000_000;
+const FLOW_COUNT: u32 = 32_000_000;
 /// The number of frames that are sent slowly to verify the counters.
 const COUNTER_CHECK_FRAMES: u32 = 65_536;
 
@@ -85,11 +84,7 @@ fn report_row(case: &str, baseline: ForwarderKind, threshold: Option<f64>, runs:
 }
 
 /// Flushes the table and returns the sessions created per second under saturation.
-pub(super) fn measure_setup_rate(
-    testbed: &Testbed,
-    window: Duration,
-    stop: &StopFlag,
-) -> Result<f64, LabError> {
+fn measure_setup_rate(testbed: &Testbed, window: Duration, stop: &StopFlag) -> Result<f64, LabError> {
     let forwarder: &ForwarderLab = testbed.forwarder();
     // Keep Open vSwitch running until it has forwarded the frames that are in flight at the end.
     let _running: RunGuard<'_> = forwarder.resume()?;
@@ -126,7 +121,6 @@ fn check_round(kind: ForwarderKind, before: &Counters, after: &Counters) -> Resu
     let failed = after.failed - before.failed;
     // The kernel loses some frames after forwarding them, and unrelated traffic also creates sessions.
     let tolerance = received / 100 + 16;
-    // With NAT, the kernel occasionally picks a port that is already in use.
     if created + 16 < received || created > received + tolerance || failed > received / 1_000 {
         return Err(LabError::CheckFailed(format!(
             "{}: {received} frames arrived, {created} sessions were set up, {failed} were refused or thrown out",
@@ -141,7 +135,7 @@ fn check_counters(testbed: &Testbed) -> Result<(), LabError> {
     let forwarder: &ForwarderLab = testbed.forwarder();
     forwarder.flush_sessions()?;
     let before = forwarder.sessions_created()?;
-    testbed.send_losslessly(Direction::Forward, 1)?;
+    testbed.send_losslessly()?;
     let (created, failed) = (forwarder.sessions_created()? - before, forwarder.sessions_failed_or_evicted()?);
     let tolerance = if testbed.kind() == ForwarderKind::Tidegate { 0 } else { 16 };
     if created.abs_diff(u64::from(COUNTER_CHECK_FRAMES)) <= tolerance && failed == 0 {

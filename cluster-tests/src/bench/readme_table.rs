@@ -106,7 +106,7 @@ mod tests {
                 row("ha_failover", "holder killed", "conntrackd", "ms", (6.2, 15_868.0), "6.1"),
                 row("closed_loop", "1M scattered", "bare_redirect", "kpps", (1.0, 1.0), "6.18"),
                 row("closed_loop", "1M scattered", "nf_conntrack", "kpps", (1_041.2, 201.0), "6.18"),
-                row("forward_established", "1k", "nf_conntrack", "kpps", (1.0, 1.0), "6.18"),
+                row("closed_loop", "1k, NAT", "nf_conntrack", "kpps", (1.0, 1.0), "6.18"),
                 row("connect_rate", "32 at a time", "nf_conntrack", "connections/s", (8_480.0, 1e4), "6.18"),
             ],
         };

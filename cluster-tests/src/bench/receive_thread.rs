@@ -1,8 +1,6 @@
 //! Gives a forwarder that runs in the kernel a CPU of its own. On veth, it would otherwise run on the sender's CPU.
 
-use std::path::Path;
-
-use super::cpu::{find_processes, pin_process, read_run_time_ns};
+use super::cpu::{find_processes, pin_process};
 use super::forwarder_lab::{forwarder_cpu, has_one_cpu};
 use crate::LabError;
 use crate::sys::{Netns, run, run_in};
@@ -33,9 +31,5 @@ impl ReceiveThread {
             run("chrt", &["--batch", "--pid", "0", &pid.to_string()])?;
         }
         Ok(ReceiveThread { pid })
-    }
-
-    pub(super) fn run_time_ns(&self) -> Result<u64, LabError> {
-        read_run_time_ns(Path::new(&format!("/proc/{}", self.pid)))
     }
 }

@@ -43,7 +43,7 @@ impl BenchRun {
 /// One result in the report.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct BenchRow {
-    /// The benchmark name, such as `table_lookup`.
+    /// The benchmark name, such as `bytes_per_session`.
     pub name: String,
     /// The label that distinguishes this row from the benchmark's other rows, such as `10M`.
     pub case: String,

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use tidegate_lab::bench::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
-use tidegate_lab::bench::generator::{Direction, FrameGenerator};
+use tidegate_lab::bench::generator::FrameGenerator;
 use tidegate_lab::sys::{Netns, StopFlag, run_in};
 
 use crate::common::rejoin::{MAX_LOST_DATAGRAMS, rejoin_policy, rejoin_under_load};
@@ -40,8 +40,7 @@ fn attach_generator_path(lab: &TestLab) -> (XdpPassProgram, FrameSink) {
 fn send_flows(lab: &TestLab, flows: &BenchFlows, flows_per_s: u32, stop: &StopFlag) -> bool {
     let gateway_mac = interface_mac(&lab.member(1).netns(), "outside").unwrap();
     let result = lab.client().run(|| {
-        let mut generator =
-            FrameGenerator::load(flows, Direction::Forward, Duration::ZERO, "eth0", gateway_mac).unwrap();
+        let mut generator = FrameGenerator::load(flows, "eth0", gateway_mac).unwrap();
         generator.send_paced(flows.count, flows_per_s, stop)
     });
     result.unwrap().is_ok()

@@ -46,7 +46,7 @@ impl Hosts {
 
     /// Connects the hosts to each other, which shows their own share of a count.
     pub(super) fn connect_directly(stop: &StopFlag) -> Result<Hosts, LabError> {
-        let forwarder = ForwarderLab::start(ForwarderKind::RawAfXdp, super::SESSION_CAPACITY, stop)?;
+        let forwarder = ForwarderLab::start(ForwarderKind::Absent, super::SESSION_CAPACITY, stop)?;
         let lab: &Lab = forwarder.lab();
         let hosts = [(lab.client(), &lab.plan().client.ipv4), (lab.server(), &lab.plan().server.ipv4)];
         hosts.iter().try_for_each(|(host, _)| host.ip("link delete eth0").map(drop))?;

@@ -75,13 +75,7 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
 
 impl PairUnderLoad {
     fn start(implementation: Implementation, stop: &StopFlag) -> Result<PairUnderLoad, LabError> {
-        let spec: PairSpec = PairSpec {
-            implementation,
-            replicating: true,
-            capacity: SESSION_CAPACITY,
-            long_timeouts: true,
-            worker_cpu: None,
-        };
+        let spec: PairSpec = PairSpec { implementation, replicating: true, capacity: SESSION_CAPACITY };
         let pair: BenchPair = BenchPair::start_with_direct_links(spec, stop)?;
         for (number, cpu) in (1..).zip(NODE_CPUS) {
             pair.steer_receive_queue(number, "sync", cpu)?;

@@ -118,15 +118,6 @@ impl Conntrackd {
         }
     }
 
-    /// Spawns `conntrackd -c`, which commits the sessions received from the other node to this node's kernel.
-    pub(super) fn spawn_commit(&self, number: u32) -> Result<Child, LabError> {
-        let node = self.find_node(number).ok_or_else(|| no_daemon_error(number))?;
-        let mut command = node.netns.command("conntrackd");
-        command.arg("-C").arg(&node.config_path).arg("-c");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        command.spawn().map_err(|source| LabError::ProgramMissing { program: "conntrackd".into(), source })
-    }
-
     /// Returns the number of the other node's sessions in this node's external cache.
     pub(super) fn external_cache_count(&self, number: u32) -> Result<u64, LabError> {
         let text = self.run_command(number, &["-s"])?;

@@ -99,10 +99,7 @@ fn start_pair(
     capacity: u32,
     stop: &StopFlag,
 ) -> Result<BenchPair, LabError> {
-    BenchPair::start(
-        PairSpec { implementation, replicating, capacity, long_timeouts: true, worker_cpu: None },
-        stop,
-    )
+    BenchPair::start(PairSpec { implementation, replicating, capacity }, stop)
 }
 
 /// Returns the rows of the sender and the receiver. `pairs` holds Tidegate with and without replication,

@@ -209,7 +209,7 @@ impl<'scope> GeneratorThread<'scope> {
         let (requests, request_receiver): (Sender<()>, Receiver<()>) = channel();
         let (report_sender, reports): (Sender<SendReport>, Receiver<SendReport>) = channel();
         let thread: ScopedJoinHandle<'scope, Result<(), LabError>> = scope.spawn(move || {
-            pair.with_generator(load.session_count, Duration::ZERO, 1, move |generator| {
+            pair.with_generator(load.session_count, 1, move |generator| {
                 // The first report only announces that the generator is loaded.
                 let mut report: SendReport = SendReport::default();
                 while report_sender.send(report).is_ok() && request_receiver.recv().is_ok() {

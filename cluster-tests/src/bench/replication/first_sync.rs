@@ -32,7 +32,7 @@ const METHOD: BenchMethod<'_> = BenchMethod {
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let (case, count) = if scale.is_full_run { ("1M sessions", 1_000_000) } else { ("10k sessions", 10_000) };
     progress(&format!("{NAME}: setting up {case}"));
-    let mut pairs = start_filled_pairs(count, count + count / 3, None, scale, stop)?;
+    let mut pairs = start_filled_pairs(count, count + count / 3, scale, stop)?;
     let mut runs = Vec::new();
     for round in 0..scale.rounds {
         let [ours, theirs] = measure_alternating(round, |index| {

@@ -5,7 +5,6 @@
 //! Every result is validated: all frames must arrive, the other node must have all sessions, and replies of
 //! randomly chosen sessions must pass through it.
 
-pub mod asymmetric;
 pub mod connections;
 mod conntrackd;
 pub mod cpu_cost;
@@ -13,14 +12,12 @@ mod cpu_slices;
 mod cpu_stats;
 pub mod failover;
 pub mod first_sync;
-pub mod forwarding;
 mod ha_pair;
 mod idle_cpu;
 mod keepalived;
 mod pair;
 mod probe;
 pub mod setup_rate;
-pub mod takeover;
 
 use std::time::{Duration, Instant};
 
@@ -124,12 +121,11 @@ fn fill_tables(pair: &BenchPair, count: u32, scale: &BenchScale, stop: &StopFlag
 fn start_filled_pairs(
     count: u32,
     capacity: u32,
-    worker_cpu: Option<u32>,
     scale: &BenchScale,
     stop: &StopFlag,
 ) -> Result<[BenchPair; 2], LabError> {
     let start_pair = |implementation| {
-        let spec = PairSpec { implementation, replicating: true, capacity, long_timeouts: true, worker_cpu };
+        let spec = PairSpec { implementation, replicating: true, capacity };
         let pair = BenchPair::start(spec, stop)?;
         fill_tables(&pair, count, scale, stop)?;
         Ok::<_, LabError>(pair)
@@ -159,7 +155,7 @@ fn check_sampled_replies(pair: &mut BenchPair, count: u32, seed: u64) -> Result<
         pair.conntrackd()?.run_command(2, &["-c"])?;
     }
     let flows = probe::random_flows(PROBED_FLOW_COUNT, count, seed);
-    pair.open_probe(2, count, &flows)?.wait_until_all_pass(PROBE_TIMEOUT).map(drop)
+    pair.open_probe(2, count, &flows)?.wait_until_all_pass(PROBE_TIMEOUT)
 }
 
 fn implementation_name(implementation: Implementation) -> &'static str {

@@ -6,7 +6,7 @@
 
 use super::super::forwarder_lab::format_mac;
 use super::super::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
-use super::super::generator::{Direction, FrameGenerator};
+use super::super::generator::FrameGenerator;
 use super::super::netfilter::{conntrack_count, flush_conntrack};
 use super::super::redirect::attach_redirect;
 use super::super::testbed::{
@@ -20,7 +20,6 @@ use crate::bench::testbed::LONG_TIMEOUTS_TOML;
 use crate::lab::{DEFAULT_POLICY, Forwarder, Lab, LabSpec, set_kernel_forwarding};
 use crate::sys::{HttpConnection, Netns, ProgramOutput, StopFlag, pin_to_cpu, run, run_in};
 use aya::Ebpf;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// The number of sessions that unrelated traffic may create on a node.
@@ -47,10 +46,6 @@ pub(super) struct PairSpec {
     pub(super) replicating: bool,
     /// The session table capacity of each node.
     pub(super) capacity: u32,
-    /// If true, idle sessions outlive the benchmark. Otherwise the policy's default timeouts apply.
-    pub(super) long_timeouts: bool,
-    /// The CPU to pin each daemon's workers to, if any.
-    pub(super) worker_cpu: Option<u32>,
 }
 
 /// A pair of nodes that is ready for measurements.
@@ -89,33 +84,16 @@ impl BenchPair {
                 pair.pass_programs.push(XdpPassProgram::attach(&pair.lab.node(), segment)?);
             }
         }
-        pair.link_directly(1)?;
-        Ok(pair)
-    }
-
-    /// Redirects the client's frames through node 1, and the server's through `reply_node`.
-    pub(super) fn link_directly(&mut self, reply_node: u32) -> Result<(), LabError> {
-        self.bridge_bypass_programs.clear();
-        let hosts = [(self.lab.client(), [1, reply_node]), (self.lab.server(), [reply_node, 1])];
-        for ((segment, host_port), (host, nodes)) in HOST_PORTS.into_iter().zip(hosts) {
-            let (switch, [to, from]) =
-                (segment_netns(&self.lab, segment)?, nodes.map(|number| self.lab.member(number)));
-            self.bridge_bypass_programs.extend([
-                attach_redirect(
-                    &switch,
-                    [host_port, to.name()],
-                    [(&host, "eth0"), (&to.netns(), segment)],
-                    None,
-                )?,
-                attach_redirect(
-                    &switch,
-                    [from.name(), host_port],
-                    [(&from.netns(), segment), (&host, "eth0")],
-                    None,
-                )?,
+        for ((segment, host_port), host) in HOST_PORTS.into_iter().zip([pair.lab.client(), pair.lab.server()])
+        {
+            let (switch, node) = (segment_netns(&pair.lab, segment)?, pair.lab.member(1));
+            let (host_end, node_end) = ((&host, "eth0"), (&node.netns(), segment));
+            pair.bridge_bypass_programs.extend([
+                attach_redirect(&switch, [host_port, node.name()], [host_end, node_end], None)?,
+                attach_redirect(&switch, [node.name(), host_port], [node_end, host_end], None)?,
             ]);
         }
-        Ok(())
+        Ok(pair)
     }
 
     fn start_nodes(spec: PairSpec, stop: &StopFlag) -> Result<BenchPair, LabError> {
@@ -192,37 +170,7 @@ impl BenchPair {
         via: u32,
         stop: &StopFlag,
     ) -> Result<[Instant; 2], LabError> {
-        self.with_generator(count, Duration::ZERO, via, |generator| {
-            generator.send_paced(count, frames_per_s, stop)
-        })
-    }
-
-    /// Runs `work` while the generator's CPU sends frames of `count` flows through node `via`. Frames are
-    /// spaced `gap` apart, or sent as fast as possible if `gap` is zero.
-    pub(super) fn while_sending<T>(
-        &self,
-        count: u32,
-        gap: Duration,
-        via: u32,
-        work: impl FnOnce() -> Result<T, LabError>,
-    ) -> Result<T, LabError> {
-        let frames = if gap.is_zero() { 400_000 } else { (0.5 / gap.as_secs_f64()).ceil() as u32 };
-        let done = AtomicBool::new(false);
-        std::thread::scope(|scope| {
-            let generator_thread = scope.spawn(|| {
-                self.with_generator(count, gap, via, |generator| {
-                    while !done.load(Ordering::Relaxed) {
-                        generator.send(frames)?;
-                    }
-                    Ok(())
-                })
-            });
-            let work_result = work();
-            done.store(true, Ordering::Relaxed);
-            let generator_result =
-                generator_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-            generator_result.and(work_result)
-        })
+        self.with_generator(count, via, |generator| generator.send_paced(count, frames_per_s, stop))
     }
 
     /// Runs `work` on the generator's CPU, with a generator that sends frames of `count` flows through node
@@ -230,20 +178,13 @@ impl BenchPair {
     pub(super) fn with_generator<T: Send>(
         &self,
         count: u32,
-        gap: Duration,
         via: u32,
         work: impl FnOnce(&mut FrameGenerator) -> Result<T, LabError> + Send,
     ) -> Result<T, LabError> {
         let gateway_mac = interface_mac(&self.lab.member(via).netns(), "outside")?;
         self.lab.client().run(|| {
             pin_to_cpu(GENERATOR_CPU)?;
-            let mut generator = FrameGenerator::load(
-                &BenchFlows::through_lab(count),
-                Direction::Forward,
-                gap,
-                "eth0",
-                gateway_mac,
-            )?;
+            let mut generator = FrameGenerator::load(&BenchFlows::through_lab(count), "eth0", gateway_mac)?;
             work(&mut generator)
         })?
     }
@@ -371,8 +312,7 @@ fn lab_spec(spec: &PairSpec) -> LabSpec {
         nodes: 2,
         clustered: spec.replicating,
         capacity: spec.capacity,
-        cpus: spec.worker_cpu.map(|cpu| vec![cpu]),
-        policy: spec.long_timeouts.then(|| format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}")),
+        policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}")),
         ..LabSpec::new(name)
     }
 }

@@ -51,9 +51,8 @@ impl SessionProbe {
         Ok(SessionProbe { sender, sink, frames: (0..).zip(flow_numbers).map(build_frame).collect() })
     }
 
-    /// Resends each flow's reply until one has arrived for every flow. Returns the time of the last arrival,
-    /// or fails after `timeout`.
-    pub(super) fn wait_until_all_pass(&self, timeout: Duration) -> Result<Instant, LabError> {
+    /// Resends each flow's reply until one has arrived for every flow. Fails after `timeout`.
+    pub(super) fn wait_until_all_pass(&self, timeout: Duration) -> Result<(), LabError> {
         // Pin the sender. The kernel tends to wake a frame's receiver on the sending CPU, where it would have
         // to wait.
         let run_pinned = || pin_to_cpu(GENERATOR_CPU).and_then(|()| self.send_until_all_pass(timeout));
@@ -61,7 +60,7 @@ impl SessionProbe {
         joined.map_err(|_| LabError::CheckFailed("the probe's thread panicked".to_owned()))?
     }
 
-    fn send_until_all_pass(&self, timeout: Duration) -> Result<Instant, LabError> {
+    fn send_until_all_pass(&self, timeout: Duration) -> Result<(), LabError> {
         let deadline = Instant::now() + timeout;
         let total = self.frames.len() as u64;
         let mut missing: Vec<usize> = (0..self.frames.len()).collect();
@@ -78,7 +77,7 @@ impl SessionProbe {
             }
             let (now, received) = (Instant::now(), self.sink.probe_count()?);
             if received == total {
-                return Ok(now);
+                return Ok(());
             }
             if now >= deadline {
                 let seconds = timeout.as_secs();

@@ -48,13 +48,7 @@ struct SearchBounds {
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     progress(&format!("{NAME}: making the pairs"));
     let capacity = MAX_SESSIONS_PER_TRIAL + MAX_SESSIONS_PER_TRIAL / 3;
-    let spec = |implementation| PairSpec {
-        implementation,
-        replicating: true,
-        capacity,
-        long_timeouts: true,
-        worker_cpu: None,
-    };
+    let spec = |implementation| PairSpec { implementation, replicating: true, capacity };
     let mut pairs = [
         BenchPair::start(spec(Implementation::Tidegate), stop)?,
         BenchPair::start(spec(Implementation::Conntrackd), stop)?,

@@ -7,7 +7,7 @@
 
 use super::super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::super::{BenchResult, BenchScale, measure_alternating};
-use super::testbed::{ResourceUsage, TunnelTestbed};
+use super::testbed::{TunnelTestbed, cpu_time_s};
 use super::throughput::{DIRECTIONS, Transfer, run_iperf};
 use super::{METHOD, NAME};
 use crate::LabError;
@@ -69,10 +69,10 @@ pub(super) fn run(
 
 /// Runs one transfer, and returns it with the server's CPU time in seconds.
 fn measure(testbed: &TunnelTestbed, arguments: &[&str]) -> Result<(Transfer, f64), LabError> {
-    let before: ResourceUsage = ResourceUsage::from_process(testbed.server_process)?;
+    let before_s = cpu_time_s(testbed.server_process)?;
     let transfer: Transfer = run_iperf(testbed, arguments)?
         .ok_or_else(|| LabError::CheckFailed("iperf3 cannot connect through the tunnel".into()))?;
-    Ok((transfer, ResourceUsage::from_process(testbed.server_process)?.cpu_s - before.cpu_s))
+    Ok((transfer, cpu_time_s(testbed.server_process)? - before_s))
 }
 
 /// Returns the CPU seconds per 10^9 bytes of TCP payload, or `None` if the transfer fell short of the rate.

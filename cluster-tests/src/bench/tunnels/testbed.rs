@@ -16,16 +16,14 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// `USER_HZ`, the unit of CPU times in `/proc`, whatever the kernel's tick rate.
 const TICKS_PER_S: f64 = 100.0;
 
-/// The name of the client's tunnel interface.
-pub(super) const TUNNEL_IFNAME: &str = "tunnel0";
-
 /// A lab with a tunnel server, and the programs that run in it.
 pub(super) struct TunnelTestbed {
     // Drop order: the lab comes last, after everything that runs in its namespaces.
     pub(super) programs: Vec<ChildGuard>,
     /// The `wireguard-go` instances. The last one is the client.
     pub(super) wireguard_go: Vec<WireGuardGo>,
-    pub(super) credentials: GatewayCredentials,
+    /// Owns the directory that holds the keys.
+    pub(super) _credentials: GatewayCredentials,
     /// The tunnel server's process.
     pub(super) server_process: ProcessId,
     pub(super) lab: Lab,
@@ -74,36 +72,14 @@ pub(in crate::bench) fn wait_until(
     Ok(())
 }
 
-/// A sample of a process's resource usage.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ResourceUsage {
-    /// The resident set size.
-    pub(super) memory_kib: f64,
-    /// User plus system CPU time.
-    pub(super) cpu_s: f64,
-}
-
-impl ResourceUsage {
-    /// Reads the resource usage of a process, including all its threads.
-    pub(super) fn from_process(process: ProcessId) -> Result<ResourceUsage, LabError> {
-        let read = |file: &str| read_file(format!("/proc/{}/{file}", process.pid).as_ref());
-        let (status, stat) = (read("status")?, read("stat")?);
-        let memory = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next());
-        // utime and stime are fields 14 and 15. Count from the end of the name, which may contain spaces.
-        let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().skip(11).take(2));
-        let ticks =
-            fields.and_then(|fields| fields.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>());
-        match (memory.and_then(|kib| kib.parse().ok()), ticks) {
-            (Some(memory_kib), Some(ticks)) => {
-                Ok(ResourceUsage { memory_kib, cpu_s: ticks as f64 / TICKS_PER_S })
-            }
-            _ => Err(LabError::CheckFailed(format!("/proc/{} does not say what it takes", process.pid))),
-        }
-    }
-
-    /// Returns the increase since `before`, divided by `count`: memory in KiB and CPU time in microseconds.
-    pub(super) fn per_client_since(self, before: ResourceUsage, count: u32) -> [f64; 2] {
-        let count = f64::from(count);
-        [(self.memory_kib - before.memory_kib) / count, (self.cpu_s - before.cpu_s) * 1e6 / count]
-    }
+/// Returns the user plus system CPU time of a process, including all its threads.
+pub(super) fn cpu_time_s(process: ProcessId) -> Result<f64, LabError> {
+    let path = format!("/proc/{}/stat", process.pid);
+    let stat = read_file(path.as_ref())?;
+    // utime and stime are fields 14 and 15. Count from the end of the name, which may contain spaces.
+    let fields = stat.rsplit_once(')').map(|(_, rest)| rest.split_whitespace().skip(11).take(2));
+    let ticks = fields.and_then(|fields| fields.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>());
+    let ticks =
+        ticks.ok_or_else(|| LabError::CheckFailed(format!("cannot read the CPU time from {path}")))?;
+    Ok(ticks as f64 / TICKS_PER_S)
 }

@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use super::super::report::{BenchRun, BetterWhen};
 use super::super::{BenchResult, BenchScale, measure_alternating};
-use super::testbed::{ChildGuard, TUNNEL_IFNAME, TunnelTestbed, wait_until};
+use super::testbed::{ChildGuard, TunnelTestbed, wait_until};
 use super::{METHOD, NAME};
 use crate::LabError;
 use crate::sys::{StopFlag, run_in};
@@ -70,7 +70,7 @@ pub(super) fn run(
 /// Runs a TCP connection that is bound to the tunnel interface. Returns `None` if the connection failed.
 pub(super) fn run_iperf(testbed: &TunnelTestbed, arguments: &[&str]) -> Result<Option<Transfer>, LabError> {
     let server = &testbed.lab.plan().server.ipv4;
-    let device = testbed.wireguard_go.last().map_or(TUNNEL_IFNAME, |client| &client.device);
+    let device = &testbed.wireguard_go.last().expect("every testbed has a client").device;
     let iperf_args = [&["--json", "--bind-dev", device, "--client", server], arguments].concat();
     let output = run_in(Some(&testbed.lab.client()), "iperf3", &iperf_args)?;
     let report: serde_json::Value = serde_json::from_str(&output.stdout).unwrap_or_default();

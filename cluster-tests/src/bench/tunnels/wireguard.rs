@@ -48,7 +48,7 @@ fn start_tidegate_gateway(client: &PeerKeys, stop: &StopFlag) -> Result<TunnelTe
     wait_until("the gateway serves peers", stop, || Ok(lab.get("/v1/gateway")?["serves"] == true))?;
     let (server_process, wireguard_go) =
         (lab.daemon()?.process(), vec![start_client(&lab, &credentials, client, WIREGUARD_ENDPOINT)?]);
-    Ok(TunnelTestbed { programs: Vec::new(), wireguard_go, credentials, server_process, lab })
+    Ok(TunnelTestbed { programs: Vec::new(), wireguard_go, _credentials: credentials, server_process, lab })
 }
 
 fn start_wireguard_go_gateway(client: &PeerKeys, stop: &StopFlag) -> Result<TunnelTestbed, LabError> {
@@ -73,7 +73,7 @@ fn start_wireguard_go_gateway(client: &PeerKeys, stop: &StopFlag) -> Result<Tunn
         .map_err(|_| LabError::CheckFailed("the node has no address".into()))?;
     let wireguard_go =
         vec![gateway, start_client(&lab, &credentials, client, SocketAddr::new(address, port))?];
-    Ok(TunnelTestbed { programs: Vec::new(), wireguard_go, credentials, server_process, lab })
+    Ok(TunnelTestbed { programs: Vec::new(), wireguard_go, _credentials: credentials, server_process, lab })
 }
 
 fn start_client(

@@ -6,6 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tidegate_gateway::datagram::{DatagramHeader, MAX_HEADER_LEN};
 use tokio::net::UdpSocket;
 use tokio::runtime::Builder;
@@ -14,7 +15,6 @@ use tokio::sync::{Semaphore, mpsc};
 use super::super::report::{BenchRun, BetterWhen};
 use super::super::{BenchResult, BenchScale};
 use super::METHOD;
-use super::many_tunnels::{SPARE_FILE_DESCRIPTORS, raise_open_file_limit};
 use super::takeover_diagnostics::{CompletedHandshake, PeerTrace, TakeoverCounters, describe_peers};
 use super::testbed::{WAIT_TIMEOUT, wait_until};
 use crate::LabError;
@@ -26,6 +26,8 @@ use crate::sys::StopFlag;
 
 pub const NAME: &str = "wireguard_takeover";
 const PEER_COUNT: u32 = 5_000;
+/// The file descriptors that this process needs in addition to the peers' sockets.
+const SPARE_FILE_DESCRIPTORS: u64 = 1_000;
 /// One in this many peers has traffic, and sends a packet on every tick.
 const BUSY_PEER_STRIDE: u32 = 10;
 const BUSY_TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -62,6 +64,13 @@ pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) 
         ),
         METHOD.build_row("WireGuard, all 5k back", "first set-up", "ms", BetterWhen::Lower, None, all_runs),
     ])
+}
+
+/// Raises this process's limit on open files to at least `count`.
+fn raise_open_file_limit(count: u64) -> Result<(), LabError> {
+    let rlimit_error = |errno| LabError::system(format!("allow {count} open files"), errno);
+    let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).map_err(rlimit_error)?;
+    setrlimit(Resource::RLIMIT_NOFILE, soft.max(count), hard.max(count)).map_err(rlimit_error)
 }
 
 fn peer_address(number: u32) -> Ipv4Addr {

@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use tidegate_lab::bench::frames::{BenchFlows, FrameSink, XdpPassProgram, interface_mac};
-use tidegate_lab::bench::generator::{Direction, FrameGenerator};
+use tidegate_lab::bench::generator::FrameGenerator;
 use tidegate_lab::bench::testbed::{ForwarderKind, Testbed};
 use tidegate_lab::lab::set_kernel_forwarding;
 use tidegate_lab::sys::StopFlag;
@@ -21,8 +21,7 @@ fn send_frames(lab: &TestLab, frames: u32) {
         tidegate_lab::sys::run_in(Some(&lab.client()), "ping", &["-c", "1", &lab.plan().server.ipv4]);
     assert!(resolved.unwrap().success);
     let sent = lab.client().run(|| {
-        let mut generator =
-            FrameGenerator::load(&FLOWS, Direction::Forward, Duration::ZERO, "eth0", gateway_mac)?;
+        let mut generator = FrameGenerator::load(&FLOWS, "eth0", gateway_mac)?;
         generator.send_in_bursts(frames, || crate::common::sleep(Duration::from_micros(200)))
     });
     sent.unwrap().unwrap();
@@ -62,13 +61,10 @@ fn generated_frames_are_valid_udp() {
     }
 }
 
-/// Fails if a baseline forwarder does not forward, which would bias the comparison in Tidegate's favour.
+/// Fails if the kernel baseline does not forward, which would bias the comparison in Tidegate's favour.
 #[lab_test]
-fn baseline_forwarders_forward_frames() {
-    for kind in [ForwarderKind::RawAfXdp, ForwarderKind::Conntrack] {
-        let testbed = Testbed::with_established_flows(kind, FLOWS, &StopFlag::default()).unwrap();
-        let rate = testbed.measure_saturated(Duration::from_secs(1), &StopFlag::default()).unwrap();
-        eprintln!("{}: {rate:.0} frames a second", kind.name());
-        assert!(rate > 10_000.0, "{} forwards {rate} frames a second", kind.name());
-    }
+fn kernel_baseline_forwards_frames() {
+    let testbed = Testbed::empty(ForwarderKind::Conntrack, FLOWS, 10_000, &StopFlag::default()).unwrap();
+    let rate = testbed.measure_saturated(Duration::from_secs(1), &StopFlag::default()).unwrap();
+    assert!(rate > 10_000.0, "nf_conntrack forwards {rate} frames a second");
 }
