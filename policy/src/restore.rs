@@ -31,18 +31,16 @@ pub struct PolicyAndLists {
     pub lists: BTreeMap<String, ListContents>,
 }
 
-/// What the daemon supports.
+/// The limits on all address lists together.
 #[derive(Clone, Copy)]
-pub struct ListSupport {
+pub struct ListCapacity {
     pub total_prefixes_max: usize,
     /// The limit that also counts the temporary lists.
     pub prefixes_with_copies_max: usize,
     pub total_hosts_max: usize,
-    /// False for releases that accept entries only for a list that the active policy declares.
-    pub fills_undeclared_lists: bool,
 }
 
-impl ListSupport {
+impl ListCapacity {
     /// Returns true if the daemon can store all of `lists` at once.
     pub fn can_store<'a>(&self, lists: impl Iterator<Item = (&'a String, &'a ListContents)> + Clone) -> bool {
         let permanent = lists.clone().filter(|(name, _)| !name.starts_with(TEMPORARY_LIST_PREFIX));
@@ -69,10 +67,15 @@ pub fn plan_restore(
     current: &PolicyAndLists,
     backup: &PolicyAndLists,
     is_same_policy: bool,
-    support: ListSupport,
+    capacity: ListCapacity,
 ) -> Result<Vec<RestoreStep>, toml::de::Error> {
-    let mut planner =
-        Planner { current, backup, support, active: current.policy.parse()?, target: backup.policy.parse()? };
+    let mut planner = Planner {
+        current,
+        backup,
+        capacity,
+        active: current.policy.parse()?,
+        target: backup.policy.parse()?,
+    };
     let mut steps: Vec<RestoreStep> =
         planner.plan_without_pause(is_same_policy).unwrap_or_else(|| planner.plan_with_pause());
     steps.push(RestoreStep::ApplyBackup);
@@ -98,7 +101,7 @@ impl RestoreStep {
 struct Planner<'a> {
     current: &'a PolicyAndLists,
     backup: &'a PolicyAndLists,
-    support: ListSupport,
+    capacity: ListCapacity,
     active: Table,
     target: Table,
 }
@@ -136,9 +139,7 @@ impl Planner<'_> {
         let base: Table =
             if self.current.policy.is_empty() { without_rules(&self.target) } else { self.active.clone() };
         let (mut declaring, mut needs_declaration) = (base, false);
-        for (name, _) in
-            staged.iter().filter(|(_, it)| !it.hosts.is_empty() || !self.support.fills_undeclared_lists)
-        {
+        for (name, _) in staged.iter().filter(|(_, it)| !it.hosts.is_empty()) {
             let declaration: &Value = find_list(&switched, name)?;
             needs_declaration |= find_list(&self.active, name) != Some(declaration);
             declare_list(&mut declaring, name, declaration)?;
@@ -161,7 +162,7 @@ impl Planner<'_> {
                 !self.backup.lists.contains_key(*name) && **it != ListContents::default()
             });
         let mut steps = vec![RestoreStep::PauseTraffic(interim_text(&without_rules(&self.target)))];
-        if !self.support.can_store(self.backup.lists.iter().chain(others.clone())) {
+        if !self.capacity.can_store(self.backup.lists.iter().chain(others.clone())) {
             steps.extend(others.map(|(name, _)| empty_list(name)));
         }
         steps.extend(changed.keys().map(empty_list));
@@ -197,7 +198,7 @@ impl Planner<'_> {
         let mut lists: BTreeMap<&String, &ListContents> = self.current.lists.iter().collect();
         for (name, contents) in steps.iter().filter_map(RestoreStep::replaced_list) {
             lists.insert(name, contents);
-            self.support.can_store(lists.iter().map(|(name, list)| (*name, *list))).then_some(())?;
+            self.capacity.can_store(lists.iter().map(|(name, list)| (*name, *list))).then_some(())?;
         }
         lists.retain(|_, contents| **contents != ListContents::default());
         Some(lists)

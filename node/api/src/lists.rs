@@ -113,14 +113,6 @@ pub struct HostNameReport {
     pub failures: BTreeMap<String, BTreeMap<String, String>>,
 }
 
-/// Returns the maximum number of prefixes in all lists of a cluster that uses `format`, without and with the
-/// temporary lists of a restore.
-pub fn total_list_prefixes_max(format: u16) -> (usize, usize) {
-    use tidegate_sync::cluster::lists::{prefixes_with_copies_max, total_prefixes_max};
-    let format = tidegate_sync::format::Format(format);
-    (total_prefixes_max(format), prefixes_with_copies_max(format))
-}
-
 /// Request of `block ADDRESS`.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct BlockRequest {

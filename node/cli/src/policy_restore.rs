@@ -10,32 +10,33 @@ use super::policy_peers::{ActivePolicy, fetch_active_policy, review_apply};
 use super::policy_request::send_apply;
 use super::prompt::{confirm, require_yes_or_terminal};
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
-use tidegate_api::client::{ControlClient, OLDER_DAEMON_MESSAGE};
+use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::files::read_utf8;
-use tidegate_api::request::{self, NoParams};
+use tidegate_api::request;
 use tidegate_api::{
-    AddressListEntry, ApplyRequest, BLOCKED_PREFIXES_MAX, BlockList, BlockRequest, LIST_PREFIXES_MAX,
-    ListEdit, ListEditRequest, ListQuery, PolicyBackup, PolicyChangeResponse, RestoreBlocksRequest,
-    SavedBlock, TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX, UnansweredNode, total_list_prefixes_max,
-    validate_block,
+    AddressListEntry, ApplyRequest, BLOCKED_PREFIXES_MAX, BlockList, LIST_PREFIXES_MAX, ListEdit,
+    ListEditRequest, ListQuery, PolicyBackup, PolicyChangeResponse, RestoreBlocksRequest, SavedBlock,
+    TOTAL_HOST_NAMES_MAX, TOTAL_LIST_PREFIXES_MAX, UnansweredNode, validate_block,
 };
 use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::diagnostic::render;
 use tidegate_policy::peer_records::PeerMode;
-use tidegate_policy::restore::{ListContents, ListSupport, PolicyAndLists, RestoreStep, plan_restore};
+use tidegate_policy::restore::{ListCapacity, ListContents, PolicyAndLists, RestoreStep, plan_restore};
+use tidegate_sync::cluster::lists::prefixes_with_copies_max;
+use tidegate_sync::format::Format;
 use tokio::time::Instant;
 
 /// Read limit for a backup file, ample for the largest policy and the largest lists.
 const BACKUP_BYTES_MAX: usize = 256 << 20;
-const LIST_SUPPORT: ListSupport = ListSupport {
+/// The limits on the lists in a backup.
+const BACKUP_CAPACITY: ListCapacity = ListCapacity {
     total_prefixes_max: TOTAL_LIST_PREFIXES_MAX,
     prefixes_with_copies_max: TOTAL_LIST_PREFIXES_MAX,
     total_hosts_max: TOTAL_HOST_NAMES_MAX,
-    fills_undeclared_lists: true,
 };
 /// The restore continues once no further host name has resolved for this long.
 const HOST_NAME_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +56,7 @@ pub(super) async fn run_restore(
     };
     let text: String = read_utf8(file, BACKUP_BYTES_MAX).map_err(|error| invalid(error.to_string()))?;
     let (backup, wanted): (PolicyBackup, PolicyAndLists) = parse_backup(&text).map_err(invalid)?;
-    let is_older_daemon: bool = check_cluster_and_detect_older_daemon(client).await?;
+    check_cluster_accepts_changes(client).await?;
     let ActivePolicy { revision, text: policy, .. } = fetch_active_policy(client).await?;
     let mut change: ApplyRequest = ApplyRequest {
         comment: None,
@@ -73,20 +74,11 @@ pub(super) async fn run_restore(
         send_apply(client, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
-    let format: u16 = client.query(request::Cluster, &NoParams {}).await?.data_format_version;
-    let (total_prefixes_max, prefixes_with_copies_max) = total_list_prefixes_max(format);
-    let support = ListSupport {
-        total_prefixes_max,
-        prefixes_with_copies_max,
-        fills_undeclared_lists: !is_older_daemon,
-        ..LIST_SUPPORT
+    let capacity = ListCapacity {
+        prefixes_with_copies_max: prefixes_with_copies_max(Format::NEWEST),
+        ..BACKUP_CAPACITY
     };
-    if !support.can_store(wanted.lists.iter()) {
-        return Err(invalid(format!(
-            "the lists hold {total_prefixes_max} prefixes until all members run release 0.7.0"
-        )));
-    }
-    let steps: Vec<RestoreStep> = plan_restore(&current, &wanted, preview.unchanged, support)
+    let steps: Vec<RestoreStep> = plan_restore(&current, &wanted, preview.unchanged, capacity)
         .map_err(|error| invalid(error.message().to_owned()))?;
     if matches!(steps.first(), Some(RestoreStep::PauseTraffic(_))) {
         let consequence: &str = "The cluster cannot hold its address lists and those of the backup at once. The restore \
@@ -97,10 +89,7 @@ pub(super) async fn run_restore(
     eprint!("{}", render(&preview.warnings, None));
     let mut restore = Restore { client, change, revision, exit: Exit::Ok };
     let run = async {
-        match is_older_daemon {
-            true => restore.add_blocks_one_by_one(&backup.blocks).await?,
-            false => restore.add_blocks(&backup.blocks).await?,
-        }
+        restore.add_blocks(&backup.blocks).await?;
         restore.run_steps(steps).await
     };
     run.await.map_err(|failure| {
@@ -143,7 +132,7 @@ fn parse_backup(text: &str) -> Result<(PolicyBackup, PolicyAndLists), String> {
             return Err(format!("the list {name:?} has more than {LIST_PREFIXES_MAX} prefixes"));
         }
     }
-    if !LIST_SUPPORT.can_store(wanted.lists.iter()) || backup.blocks.len() > BLOCKED_PREFIXES_MAX {
+    if !BACKUP_CAPACITY.can_store(wanted.lists.iter()) || backup.blocks.len() > BLOCKED_PREFIXES_MAX {
         return Err(format!(
             "a cluster holds at most {TOTAL_LIST_PREFIXES_MAX} list prefixes, {TOTAL_HOST_NAMES_MAX} host names \
              and {BLOCKED_PREFIXES_MAX} blocks"
@@ -152,24 +141,14 @@ fn parse_backup(text: &str) -> Result<(PolicyBackup, PolicyAndLists), String> {
     Ok((backup, wanted))
 }
 
-/// Fails if the daemon cannot change a cluster, which a dry run does not check. Returns true if the daemon is
-/// older than 0.6.0.
-async fn check_cluster_and_detect_older_daemon(client: &ControlClient) -> Result<bool, CommandFailure> {
+/// Fails if the daemon cannot change a cluster, which a dry run does not check.
+async fn check_cluster_accepts_changes(client: &ControlClient) -> Result<(), CommandFailure> {
     let no_blocks = RestoreBlocksRequest { blocks: Vec::new(), allow_lockout: true };
-    match client.query(request::RestoreBlocks, &no_blocks).await {
-        Err(failure) if failure.message == OLDER_DAEMON_MESSAGE => {
-            client.query(request::Cluster, &NoParams {}).await.map(|_| true)
-        }
-        result => result.map(|_| false),
-    }
+    client.query(request::RestoreBlocks, &no_blocks).await.map(drop)
 }
 
 async fn fetch_lists(client: &ControlClient) -> Result<BTreeMap<String, ListContents>, CommandFailure> {
-    let summaries = match client.query(request::Lists, &ListQuery::default()).await {
-        // Releases before 0.4.0 have no lists.
-        Err(failure) if failure.message == OLDER_DAEMON_MESSAGE => Vec::new(),
-        result => result?.lists,
-    };
+    let summaries = client.query(request::Lists, &ListQuery::default()).await?.lists;
     let mut lists: BTreeMap<String, ListContents> = BTreeMap::new();
     for summary in summaries.into_iter().filter(|summary| summary.entry_count > 0) {
         for list in client.query(request::Lists, &ListQuery { list: Some(summary.name) }).await?.lists {
@@ -191,42 +170,13 @@ struct Restore<'a> {
 }
 
 impl Restore<'_> {
+    /// Fails if the blocks are not committed, because the policy must not overtake them.
     async fn add_blocks(&mut self, blocks: &[SavedBlock]) -> Result<(), CommandFailure> {
         let all = RestoreBlocksRequest { blocks: blocks.to_vec(), allow_lockout: self.change.allow_lockout };
         let added: BlockList = self.client.query(request::RestoreBlocks, &all).await?;
-        self.report_blocks(&added)
-    }
-
-    async fn add_blocks_one_by_one(&mut self, blocks: &[SavedBlock]) -> Result<(), CommandFailure> {
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        let existing = self.client.query(request::Blocks, &NoParams {}).await?.blocks;
-        let mut permanent: BTreeSet<IpNet> =
-            existing.iter().filter(|it| it.remaining_s.is_none()).map(|it| it.prefix).collect();
-        let allow_lockout: bool = self.change.allow_lockout;
-        for SavedBlock { prefix, reason } in blocks.iter().filter(|it| permanent.insert(it.prefix)).cloned() {
-            let block =
-                BlockRequest { prefix, reason, allow_lockout, if_needed: true, ..BlockRequest::default() };
-            match self.client.query(request::Block, &block).await {
-                // Release 0.5.0 refuses a public NAT address with this message. Such a block stops no host.
-                Err(failure) if failure.message.contains("would not stop the hosts behind NAT") => {
-                    eprintln!("warning: skipped a block: {}", failure.message);
-                }
-                added => self.report_blocks(&added?)?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Prints the warnings. Fails if the blocks are not committed, because the policy must not overtake them.
-    fn report_blocks(&mut self, added: &BlockList) -> Result<(), CommandFailure> {
         added.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         self.report_unconfirmed(&added.unanswered_nodes, &added.forwarding_without_change);
-        added
-            .uncommitted_reason
-            .clone()
-            .map_or(Ok(()), |reason| Err(CommandFailure::new(Exit::Unreachable, reason)))
+        added.uncommitted_reason.map_or(Ok(()), |reason| Err(CommandFailure::new(Exit::Unreachable, reason)))
     }
 
     fn report_unconfirmed(&mut self, unanswered: &[UnansweredNode], forwarding: &[String]) {
