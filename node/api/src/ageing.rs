@@ -24,7 +24,6 @@ pub struct ClusterOccupancy {
     /// The interval that each value in `history_percent` covers, in seconds.
     pub history_step_s: u32,
     /// Firewall nodes whose occupancy is unknown. The sessions that they own are not counted.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -77,7 +76,6 @@ pub struct AgeingStatus {
     pub since: Option<String>,
     /// Idle established sessions that new flows have displaced on this node since startup
     /// (`aging.displace_idle`).
-    #[serde(default)]
     pub idle_sessions_displaced: u64,
 }
 
@@ -107,6 +105,6 @@ pub struct ReapedCounts {
     #[serde(rename = "half_open")]
     pub by_half_open_limit: u64,
     /// Idle established sessions that new flows displaced (`aging.displace_idle`).
-    #[serde(rename = "displace_idle", default)]
+    #[serde(rename = "displace_idle")]
     pub by_displace_idle: u64,
 }

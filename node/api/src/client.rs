@@ -19,9 +19,9 @@ use tokio::net::UnixStream;
 const STREAMED_LINE_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of a buffered response, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// The message of a request's failure if the daemon does not have the endpoint.
-pub const OLDER_DAEMON_MESSAGE: &str = "the daemon runs an older release that does not support this command\n  \
-    help: `tidegate status` shows the daemon's release; restart the daemon after an upgrade";
+/// The advice for a daemon that an upgrade has left running.
+const RESTART_HELP: &str = "help: restart the daemon to finish an upgrade; in a cluster, first check that \
+    `tidegate status --require redundant` succeeds";
 
 /// A client for one daemon's control socket.
 #[derive(Clone, Debug)]
@@ -231,9 +231,10 @@ impl<T> StreamedLines<T> {
     }
 }
 
-fn failure_from_json_error(e: serde_json::Error) -> CommandFailure {
+/// Describes a response of the daemon that cannot be parsed.
+pub fn failure_from_json_error(e: serde_json::Error) -> CommandFailure {
     CommandFailure::error(format!(
-        "cannot parse the daemon's response ({e}); check whether the daemon runs a different release"
+        "the daemon may run an older release, because its response cannot be parsed ({e})\n  {RESTART_HELP}"
     ))
 }
 
@@ -242,9 +243,9 @@ fn failure_from_json_error(e: serde_json::Error) -> CommandFailure {
 fn failure_from_response(status: StatusCode, body: &[u8]) -> CommandFailure {
     match serde_json::from_slice::<ErrorBody>(body) {
         // Every release returns this message for an unknown path.
-        Ok(ErrorBody { message, .. }) if message == "no such path" => {
-            CommandFailure::error(OLDER_DAEMON_MESSAGE)
-        }
+        Ok(ErrorBody { message, .. }) if message == "no such path" => CommandFailure::error(format!(
+            "the daemon runs an older release that does not support this command\n  {RESTART_HELP}"
+        )),
         Ok(ErrorBody { exit_code: exit, message, diagnostics }) => {
             let mut text = tidegate_policy::diagnostic::render(&diagnostics, None);
             text.push_str(&message);
@@ -268,6 +269,15 @@ mod tests {
             ErrorBody { exit_code: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
         let error = failure_from_response(StatusCode::NOT_FOUND, &serde_json::to_vec(&body).unwrap());
         assert!(error.message.contains("older release") && error.exit_code == Exit::Error, "{error}");
+    }
+
+    #[test]
+    fn unparsable_response_advises_a_restart() {
+        let error = failure_from_json_error(serde_json::from_str::<crate::Status>("{}").unwrap_err());
+        assert!(
+            error.message.contains("older release") && error.message.contains("restart the daemon"),
+            "{error}"
+        );
     }
 
     /// Fails if a command fails because it was slow to send its request, or if a request can run twice.

@@ -55,7 +55,7 @@ pub struct ClusterStatus {
     /// The committed policy and the policy that this node enforces.
     pub policy: ClusterPolicyStatus,
     /// The version of the data formats that the cluster currently uses. Every member supports it.
-    #[serde(rename = "format", default)]
+    #[serde(rename = "format")]
     pub data_format_version: u16,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
@@ -131,7 +131,7 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// The newest version of the cluster's data formats that the member supports. Null if the member has not
     /// connected since this node started.
-    #[serde(rename = "format", default)]
+    #[serde(rename = "format")]
     pub max_data_format_version: Option<u16>,
     /// The revision that the member's engines enforce. Null if there is none, as on a witness, or if it is
     /// unknown.
@@ -156,7 +156,7 @@ pub struct MemberList {
     #[serde(rename = "current")]
     pub is_up_to_date: bool,
     /// The version of the data formats that the cluster currently uses. Every member supports it.
-    #[serde(rename = "format", default)]
+    #[serde(rename = "format")]
     pub data_format_version: u16,
     pub members: Vec<MemberStatus>,
     /// Former members. Their node IDs are never reused.
@@ -183,7 +183,6 @@ pub struct InitRequest {
     /// for each of up to 8 heartbeat paths, with the preferred path first.
     pub addresses: Vec<String>,
     /// Succeed without a change if this node is already a member of a cluster with this name.
-    /// Omitted when false, because older daemons do not know the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_needed: bool,
 }
@@ -200,11 +199,9 @@ pub struct JoinRequest {
     /// for each of up to 8 heartbeat paths, with the preferred path first.
     pub addresses: Vec<String>,
     /// Succeed without a change if this node is already a member of the token's cluster.
-    /// Omitted when false, because older daemons do not know the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_needed: bool,
     /// Join even if this node has list entries or permanent blocks, which it then discards (`--yes`).
-    /// Omitted when false, because older daemons do not know the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub discard_lists: bool,
 }
@@ -224,20 +221,12 @@ pub struct JoinResponse {
     /// The active policy revision. Null if there is none yet.
     pub policy_revision: Option<u32>,
     /// False if `if_needed` was set and this node was already a member.
-    #[serde(default = "changed_by_default")]
     pub changed: bool,
     /// Members that have not confirmed the new membership.
-    #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
     /// The file that holds the lists and blocks that this node discarded when it joined. Null if it had none.
     #[serde(default)]
     pub discarded_lists_file: Option<String>,
-}
-
-/// Returns the value of `changed` for a daemon that does not send the field. Such a daemon fails a request that
-/// would change nothing.
-pub(crate) fn changed_by_default() -> bool {
-    true
 }
 
 /// The request body of `cluster token create`.
@@ -262,7 +251,6 @@ pub struct CreatedToken {
     /// The expiry time (RFC 3339, UTC).
     pub expires_at: String,
     /// Members that have not confirmed the new token.
-    #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
@@ -305,8 +293,7 @@ pub struct RevokeRequest {
 /// The response of `cluster token revoke`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RevokeResponse {
-    /// Members that have not confirmed the revocation. Omitted when empty, because older clients expect an empty
-    /// object.
+    /// Members that have not confirmed the revocation. Omitted when empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
@@ -322,6 +309,7 @@ pub struct RemoveRequest {
     pub preview: bool,
 }
 
+// The default lets an operator remove a member that prevents an upgrade, whichever release the daemon runs.
 /// The response of `cluster remove`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct RemoveResponse {
@@ -368,7 +356,6 @@ pub struct RemoveStolenResponse {
     #[serde(rename = "silent", default, skip_serializing_if = "Vec::is_empty")]
     pub unconfirmed_members: Vec<FormerMember>,
     /// Remaining members that have not confirmed the removal or the new CA.
-    #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 
@@ -426,7 +413,7 @@ pub struct ClusterHistory {
     /// Oldest first.
     pub entries: Vec<HistoryEntry>,
     /// Transitions to and from aggressive ageing, oldest first.
-    #[serde(rename = "ageing", default)]
+    #[serde(rename = "ageing")]
     pub ageing_epochs: Vec<AgeingEpoch>,
 }
 

@@ -259,7 +259,6 @@ pub struct DrillReports {
     /// Newest first.
     pub reports: Vec<DrillReport>,
     /// Members that did not respond, and whose reports are therefore missing.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -291,8 +290,8 @@ pub struct DrillNodeState {
     /// The occupancy at which aggressive ageing starts, in percent.
     #[serde(rename = "high_watermark")]
     pub high_watermark_percent: u32,
-    /// Sessions that aggressive ageing has ended since the daemon started. Releases up to 0.4.0 do not report it.
-    #[serde(rename = "aged_out", default)]
+    /// Sessions that aggressive ageing has ended since the daemon started.
+    #[serde(rename = "aged_out")]
     pub sessions_aged_out_early: Option<u64>,
 }
 

@@ -123,7 +123,6 @@ pub struct EventList {
     /// Oldest first.
     pub events: Vec<EventInfo>,
     /// Members that did not respond, and whose events are therefore missing.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -174,7 +173,7 @@ pub struct LocalEvents {
     #[serde(rename = "newest")]
     pub newest_sequence_number: u64,
     /// The time of the newest event from any node that the member knows of.
-    #[serde(rename = "latest_unix_ms", default)]
+    #[serde(rename = "latest_unix_ms")]
     pub newest_known_event_unix_ms: u64,
 }
 

@@ -75,7 +75,7 @@ pub struct Explanation {
     /// `forwarded`, `dropped`, `local` (to or from the node itself) or `direct` (the flow does not pass
     /// through this node).
     pub outcome: String,
-    /// The answer that `--expect` compares. Null if the member runs an older release.
+    /// The answer that `--expect` compares. Null if the member runs release 0.10.0.
     #[serde(default)]
     pub verdict: Option<FlowVerdict>,
     /// The drop reason as named by `drops`, or `service` if access to the node itself is denied. Null if the
@@ -98,7 +98,7 @@ pub struct Explanation {
     pub recent_drops: Vec<RecentDropInfo>,
     /// The latest matching flow, with any source port, that this node forwarded and that timed out without a
     /// reply.
-    #[serde(rename = "unanswered", default)]
+    #[serde(rename = "unanswered")]
     pub last_unanswered_flow: Option<UnansweredFlowInfo>,
 }
 
@@ -139,10 +139,8 @@ pub struct RecentDropInfo {
     /// A one-sentence explanation of the reason.
     pub description: String,
     /// The rule that denied the packets, as `from/to/name`.
-    #[serde(default)]
     pub rule: Option<String>,
-    /// The protocol name or number. Empty if the member runs an older release.
-    #[serde(default)]
+    /// The protocol name or number.
     pub protocol: String,
     /// The source address and port.
     pub source: String,

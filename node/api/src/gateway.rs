@@ -29,7 +29,7 @@ pub struct GatewaySessions {
     pub dormant_federations: UsageCounts,
     pub federations: Vec<FederationInfo>,
     /// All `[wireguard]` peers, sorted by name.
-    #[serde(rename = "peers", default)]
+    #[serde(rename = "peers")]
     pub wireguard_peers: Vec<WireGuardPeerStatus>,
 }
 
@@ -153,7 +153,6 @@ pub struct GatewayStatus {
     #[serde(rename = "certificate_until_unix_s")]
     pub certificate_expiry_unix_s: Option<i64>,
     /// The revocation list status of each authentication group that has a CA.
-    #[serde(default)]
     pub revocation: Vec<RevocationStatus>,
     /// The client address pools.
     pub pools: Vec<ClientPoolUsage>,
@@ -165,7 +164,6 @@ pub struct GatewayStatus {
     #[serde(rename = "dropped")]
     pub dropped_packets: Vec<ReasonCount>,
     /// Null if the policy has no `[wireguard]` table.
-    #[serde(default)]
     pub wireguard: Option<WireGuardStatus>,
 }
 
@@ -224,8 +222,7 @@ pub struct GatewayClearRequest {
     pub federation_id: Option<String>,
     /// Clear the federations (logins) of this user.
     pub user: Option<String>,
-    /// Clear the tunnel of this WireGuard peer. Omitted when unset, because older members reject unknown
-    /// fields.
+    /// Clear the tunnel of this WireGuard peer.
     #[serde(rename = "peer", default, skip_serializing_if = "Option::is_none")]
     pub wireguard_peer: Option<String>,
     /// Clear everything. No other filter may be set.
@@ -246,6 +243,5 @@ pub struct GatewayClearResponse {
     #[serde(rename = "tunnels")]
     pub closed_tunnels: u64,
     /// Nodes that the active gateway cannot reach. They may still have copies of the logins and tunnels.
-    #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }

@@ -107,7 +107,6 @@ pub struct MoveRequest {
     /// target node cannot or must not be active for the group.
     pub forced: bool,
     /// Succeed without a change if the target node is already active for all selected groups.
-    /// Omitted when false, because older daemons do not know the field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub if_needed: bool,
 }
@@ -118,10 +117,8 @@ pub struct MoveResponse {
     /// One entry per moved group.
     pub moves: Vec<GroupMove>,
     /// False if `if_needed` was set and no group had to move.
-    #[serde(default = "crate::cluster::changed_by_default")]
     pub changed: bool,
     /// Nodes whose heartbeats have not confirmed the move.
-    #[serde(default)]
     pub unanswered_nodes: Vec<UnansweredNode>,
 }
 

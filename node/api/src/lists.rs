@@ -19,11 +19,12 @@ pub struct ListEditRequest {
     pub edit: ListEdit,
     /// IP addresses, prefixes or fully qualified host names. Write an address range as prefixes.
     pub entries: Vec<String>,
-    /// Accept a list that the active policy does not declare. Older daemons ignore this field.
+    /// Accept a list that the active policy does not declare.
     #[serde(default, rename = "undeclared")]
     pub allow_undeclared: bool,
 }
 
+// The feed timer reads this between an upgrade and the daemon's restart, so the defaults must stay.
 /// Response of `list add`, `list remove` and `list replace`.
 #[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct ListEditResponse {
@@ -55,6 +56,7 @@ pub struct AddressListsResponse {
     pub lists: Vec<AddressListInfo>,
 }
 
+// The feed timer reads this between an upgrade and the daemon's restart, so the defaults must stay.
 /// One address list.
 #[derive(Serialize, Deserialize, Clone, Debug, JsonSchema)]
 pub struct AddressListInfo {
@@ -71,7 +73,6 @@ pub struct AddressListInfo {
     #[serde(default)]
     pub stale: Vec<StaleHostName>,
     /// Seconds since the last successful `list replace` on any member, even one that changed nothing.
-    #[serde(default)]
     pub age_s: Option<u64>,
     /// True if the list has not been replaced within its `max_age_s`.
     #[serde(default)]
@@ -106,10 +107,8 @@ pub struct StaleHostName {
 #[derive(Serialize, Deserialize, Clone, Debug, Default)]
 pub struct HostNameReport {
     /// The names whose current addresses the node has looked up and committed.
-    #[serde(default)]
     pub fresh: BTreeMap<String, BTreeSet<String>>,
     /// The names whose last refresh failed, each with the reason.
-    #[serde(default)]
     pub failures: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -202,6 +201,7 @@ pub struct BlockInfo {
     pub is_committed: bool,
 }
 
+// Fail2ban reads this between an upgrade and the daemon's restart, so the defaults must stay.
 /// A list of blocks: either all of them, or those that a request created or removed.
 #[derive(Serialize, Deserialize, Clone, Debug, Default, JsonSchema)]
 pub struct BlockList {

@@ -15,6 +15,7 @@ pub struct ServiceReport {
     pub reason: String,
 }
 
+// `namespace run` reads this between an upgrade and the daemon's restart, so the defaults must stay.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceRole {
     /// True if this node is active for the group that monitors the service.

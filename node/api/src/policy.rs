@@ -71,7 +71,6 @@ pub struct RuleDetails {
     #[serde(rename = "tcp_rst")]
     pub reset_on_lost_session: bool,
     /// False if the SYN and sequence checks are off for the rule's connections; null: `[tcp]` decides.
-    #[serde(default)]
     pub tcp_checks: Option<bool>,
     /// True if the rule's sessions are replicated; null: `replication.protocols` decides.
     #[serde(rename = "sync")]
@@ -81,14 +80,13 @@ pub struct RuleDetails {
     #[serde(rename = "setup_ack")]
     pub required_peer_acks: Option<String>,
     /// True if the rule's sessions may use the reserved slots of the session table.
-    #[serde(rename = "critical", default)]
+    #[serde(rename = "critical")]
     pub may_use_reserved_slots: bool,
     /// The name of the rule's `[[limit]]`, or `none` if the rule is exempt from named limits; null: the limit
     /// of the ingress zone applies.
-    #[serde(default)]
     pub limit: Option<String>,
     /// True if the rule matches only flows that were addressed to a public (NAT) address.
-    #[serde(rename = "translated", default)]
+    #[serde(rename = "translated")]
     pub matches_only_dnat: bool,
     /// Absent unless the rule has `schedule` or `expires`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,7 +130,6 @@ pub struct ClusterRuleUsage {
     #[serde(rename = "counted_s")]
     pub counting_duration_s: u64,
     /// True if counting began again when a member was removed, because its hit counts left with it.
-    #[serde(default)]
     pub counted_since_removal: bool,
     /// Live sessions that the rule permitted.
     pub sessions: u64,
@@ -198,7 +195,6 @@ pub struct PolicyReload {
     pub policy_file: String,
     pub warnings: Vec<Diagnostic>,
     /// Seconds until the policy is rolled back unless it is confirmed; null if no confirmation is needed.
-    #[serde(default)]
     pub confirm_within_s: Option<f64>,
     /// Workers that did not acknowledge the policy in time. They load it as soon as they run again.
     pub unanswered_workers: Vec<u16>,
@@ -300,7 +296,7 @@ impl WireGuardKeys {
     }
 }
 
-/// Lets serde omit a false flag, because older releases do not know the field.
+/// Lets serde omit a false flag, because a daemon rejects the fields that it does not know.
 fn is_false(flag: &bool) -> bool {
     !flag
 }
@@ -350,7 +346,6 @@ pub struct PolicyChangeResponse {
     pub nodes: Vec<NodeEnforcement>,
     /// Members that have not confirmed the change. Unlike `nodes`, this includes a member that missed the
     /// confirmation of a revision that it enforces.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -369,7 +364,7 @@ pub struct PolicyEffect {
     #[serde(rename = "by_rule")]
     pub closed_sessions_by_rule: std::collections::BTreeMap<String, u64>,
     /// Number of rules that can never match, for example because an earlier rule shadows them.
-    #[serde(rename = "never_match", default)]
+    #[serde(rename = "never_match")]
     pub unmatchable_rules: u64,
     /// Workers that did not respond. Their sessions are missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -21,11 +21,11 @@ pub struct ProbeReport {
     #[serde(rename = "gaps_ms")]
     pub longest_traffic_gaps_ms: super::GapDistribution,
     /// Send interval of each flow. No measured gap can be much shorter.
-    #[serde(rename = "every_ms", default)]
+    #[serde(rename = "every_ms")]
     pub send_interval_ms: f64,
     /// Longest stall of the probe itself since `since_ms`. Gaps up to this length may have been caused by the
     /// probe.
-    #[serde(rename = "paused_max_ms", default)]
+    #[serde(rename = "paused_max_ms")]
     pub longest_probe_stall_ms: f64,
     /// Datagrams and connection attempts sent to ports that the policy should deny.
     #[serde(rename = "denied_sent")]
@@ -34,10 +34,10 @@ pub struct ProbeReport {
     #[serde(rename = "denied_seen")]
     pub denied_probes_leaked: u64,
     /// Denied ports on which the server does not listen, so it could not detect a leak there.
-    #[serde(rename = "denied_unwatched", default)]
+    #[serde(rename = "denied_unwatched")]
     pub unmonitored_denied_ports: Vec<u16>,
     pub flows: Vec<ProbeFlow>,
-    /// Absent if the probe opens no short connections, as up to release 0.6.0.
+    /// Absent if the probe opens no short connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_connections: Option<ProbeNewConnections>,
 }
@@ -79,19 +79,19 @@ pub struct ProbeFlow {
     #[serde(rename = "gap_max_ms")]
     pub longest_reply_gap_ms: f64,
     /// End time of the longest gap, in the time base of `at_ms`.
-    #[serde(rename = "gap_max_end_ms", default)]
+    #[serde(rename = "gap_max_end_ms")]
     pub longest_gap_ended_at_ms: u64,
     /// Datagrams whose reply was duplicated.
-    #[serde(rename = "doubled", default)]
+    #[serde(rename = "doubled")]
     pub duplicated: u64,
     /// Datagrams whose reply arrived out of order.
-    #[serde(rename = "overtaken", default)]
+    #[serde(rename = "overtaken")]
     pub reordered: u64,
     /// Datagrams whose reply arrived after they were counted as lost.
-    #[serde(rename = "late", default)]
+    #[serde(rename = "late")]
     pub late_replies: u64,
     /// The last error that broke the connection or prevented connecting.
-    #[serde(rename = "problem", default)]
+    #[serde(rename = "problem")]
     pub last_error: Option<String>,
 }
 

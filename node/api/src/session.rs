@@ -49,24 +49,24 @@ pub struct SessionDetails {
     /// The worker whose shard contains the session.
     pub worker: u16,
     /// The node that saw the first packet.
-    #[serde(rename = "origin", default)]
+    #[serde(rename = "origin")]
     pub origin_node: String,
     /// The session owner, which decides when the session expires.
-    #[serde(rename = "owner", default)]
+    #[serde(rename = "owner")]
     pub owner_node: String,
     /// Nodes other than the owner that have a replica. For nodes other than the responding one, this is
     /// inferred from the node being in sync and the session being subject to replication.
-    #[serde(rename = "replicas", default)]
+    #[serde(rename = "replicas")]
     pub replica_nodes: Vec<String>,
     /// The egress interfaces to which packets are copied. Present only for a multicast session.
     #[serde(rename = "leaves", default, skip_serializing_if = "Option::is_none")]
     pub multicast_leaves: Option<Vec<MulticastLeaf>>,
     /// True if an application helper (ALG) opened the session, as for an FTP data connection. The name is the
     /// Junos term.
-    #[serde(rename = "resource_manager", default)]
+    #[serde(rename = "resource_manager")]
     pub is_opened_by_alg: bool,
     /// ID of the control session that announced this one; null unless an ALG opened the session.
-    #[serde(rename = "parent", default)]
+    #[serde(rename = "parent")]
     pub parent_session_id: Option<String>,
 }
 
@@ -346,7 +346,6 @@ pub struct SessionListEnd {
     /// Workers of this node that did not respond. Their sessions are missing.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond, or whose response was truncated. Their sessions are missing.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -357,33 +356,28 @@ pub struct SessionListEnd {
 /// entire tables.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SessionSummary {
-    #[serde(default)]
     pub unicast: u64,
     /// Multicast sessions, called templates.
-    #[serde(default)]
     pub multicast: u64,
     /// Sessions that are forwarding traffic.
-    #[serde(default)]
     pub valid: u64,
     /// TCP sessions whose handshake is not complete.
-    #[serde(rename = "pending", default)]
+    #[serde(rename = "pending")]
     pub handshake_pending: u64,
     /// Expired sessions whose slots have not been freed yet. They match no packets.
-    #[serde(default)]
     pub invalidated: u64,
     /// Sessions that the active policy denies. Their packets are dropped, and they are removed within a
     /// second.
-    #[serde(rename = "in_drop", default)]
+    #[serde(rename = "in_drop")]
     pub denied_by_policy: u64,
     /// Live sessions without a timeout.
-    #[serde(rename = "never", default)]
+    #[serde(rename = "never")]
     pub without_timeout: u64,
     /// Sessions since startup that got a timeout of 2764800 s (32 days) instead of `never`, because the limit
     /// on sessions without a timeout was reached.
-    #[serde(rename = "never_capped", default)]
+    #[serde(rename = "never_capped")]
     pub infinite_timeouts_capped: u64,
     /// Per-node counts.
-    #[serde(default)]
     pub nodes: Vec<NodeSummary>,
     /// Capacity of the session table. In a cluster, every node stores every session, so this is the capacity
     /// of the smallest table.
@@ -392,7 +386,7 @@ pub struct SessionSummary {
     /// Sessions in the table. In a cluster, each session is counted once.
     pub in_use: u64,
     /// Sessions that were replicated from another node, summed over all nodes.
-    #[serde(rename = "copies", default)]
+    #[serde(rename = "copies")]
     pub replicas: u64,
     /// Sessions that match the filters, if any were given. `by_protocol` and `by_state` then count only
     /// these.
@@ -413,7 +407,6 @@ pub struct SessionSummary {
     /// Workers of this node that did not respond. Their counts are missing.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. Their counts are missing.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 
@@ -427,7 +420,7 @@ pub struct NodeSummary {
     /// Session slots in use, including replicas.
     pub in_use: u64,
     /// The part of `in_use` that is replicas.
-    #[serde(rename = "copies", default)]
+    #[serde(rename = "copies")]
     pub replicas: u64,
     pub unicast: u64,
     pub multicast: u64,
@@ -473,7 +466,6 @@ pub struct ClearReply {
     /// Sessions cleared or, with `preview`, sessions that would be cleared.
     pub cleared: u64,
     /// Per-node counts.
-    #[serde(default)]
     pub nodes: Vec<NodeClearCount>,
     /// With `preview`, the session of the operator's own connection, if it would be cleared.
     #[serde(rename = "own_connection", default, skip_serializing_if = "Option::is_none")]
@@ -481,7 +473,6 @@ pub struct ClearReply {
     /// Workers of this node that did not respond. Their sessions may still exist.
     pub unanswered_workers: Vec<u16>,
     /// Nodes that did not respond. Their sessions may still exist.
-    #[serde(default)]
     pub unanswered_nodes: Vec<super::UnansweredNode>,
 }
 

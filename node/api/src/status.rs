@@ -26,13 +26,11 @@ pub struct Status {
     /// Null on a standalone node.
     pub cluster: Option<super::ClusterStatus>,
     /// Replication status; null on a standalone node.
-    #[serde(default)]
     pub sync: Option<super::SyncStatus>,
     /// Reports whether the cluster survives the loss of any one member; null on a standalone node.
     #[serde(rename = "failover", default, skip_serializing_if = "Option::is_none")]
     pub redundancy: Option<super::RedundancyStatus>,
     /// The active node and the standby of each redundancy group, as far as this member knows.
-    #[serde(default)]
     pub groups: Vec<GroupSummary>,
     /// Number of interfaces that carry traffic.
     pub ports_up: u32,
@@ -41,26 +39,21 @@ pub struct Status {
     /// Workers that responded in time.
     pub workers_alive: u16,
     pub workers_started: u16,
-    /// Estimated kernel memory of the AF_XDP sockets. Absent if no socket is open, or the member is too old to
-    /// report it.
+    /// Estimated kernel memory of the AF_XDP sockets. Absent if no socket is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket_kernel_memory_bytes: Option<u64>,
     /// Session table usage.
     pub table: SessionTableUsage,
     /// State of aggressive ageing.
-    #[serde(default)]
     pub ageing: super::AgeingStatus,
     /// The limits that new flows are currently reaching on this node.
-    #[serde(default)]
     pub limit_episodes: Vec<super::LimitEpisode>,
-    #[serde(default)]
     pub uplinks: Vec<super::UplinkStatus>,
     /// The absolute path of the node configuration.
-    #[serde(default)]
     pub config_file: Option<String>,
     pub fragments: FragmentCacheUsage,
     /// Usage of the fast path.
-    #[serde(rename = "express", default)]
+    #[serde(rename = "express")]
     pub fastpath: FastPathUsage,
     /// State of the fail-closed guards, which keep transit traffic from bypassing the dataplane.
     #[serde(rename = "walls")]
@@ -74,7 +67,6 @@ pub struct Status {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
     /// The entries of `degraded` and `notes` with their codes, most severe first.
-    #[serde(default)]
     pub conditions: Vec<ConditionInfo>,
 }
 
@@ -137,7 +129,6 @@ pub struct FastPathUsage {
     #[serde(rename = "without")]
     pub excluded_ports: std::collections::BTreeMap<String, String>,
     /// Names of the interfaces in TC mode, with or without the fast path.
-    #[serde(default)]
     pub tc_ports: Vec<String>,
 }
 
@@ -209,19 +200,17 @@ pub struct PortDetails {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// True if the link is up and the interface does not forward; `problem` names the symptom.
-    #[serde(rename = "not_forwarding", default)]
+    #[serde(rename = "not_forwarding")]
     pub is_up_but_not_forwarding: bool,
     /// `native` or `tc`; null while the interface is not open.
-    #[serde(default)]
     pub xdp_mode: Option<XdpMode>,
     /// `copy` or `zero-copy`; null while the interface is not open.
-    #[serde(default)]
     pub socket_mode: Option<SocketMode>,
     /// A notice about an interface that otherwise works.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
     /// True if established sessions can use the fast path on this interface.
-    #[serde(rename = "express", default)]
+    #[serde(rename = "express")]
     pub is_fastpath_available: bool,
     /// The reason why the fast path is unavailable.
     #[serde(rename = "no_express", default, skip_serializing_if = "Option::is_none")]

@@ -111,8 +111,6 @@ string_enums! {
         Native = "native",
         /// The program runs at the TC ingress hook.
         Tc = "tc",
-        /// Generic XDP, which only releases before 0.7.0 use.
-        Generic = "generic",
     }
 
     /// The mode in which frames pass between an interface and its AF_XDP sockets.

@@ -24,33 +24,33 @@ pub struct SyncStatus {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restoring: bool,
     /// In-sync peers that have not yet sent all their sessions.
-    #[serde(rename = "missing", default)]
+    #[serde(rename = "missing")]
     pub awaited_peers: Vec<String>,
     /// True if the session table has no free slots for replicas.
-    #[serde(rename = "no_room", default)]
+    #[serde(rename = "no_room")]
     pub is_table_full: bool,
     /// Number of times that this process stalled for longer than the failure detection time.
-    #[serde(rename = "pauses", default)]
+    #[serde(rename = "pauses")]
     pub stall_count: u64,
     /// Workers that have suspended ageing after a stall, until they receive the updates that they missed.
-    #[serde(rename = "workers_held", default)]
+    #[serde(rename = "workers_held")]
     pub workers_with_ageing_suspended: u16,
     /// Idle sessions whose expiry is waiting for peers to answer an idle query, which asks whether they have
     /// seen more recent packets.
-    #[serde(rename = "asking", default)]
+    #[serde(rename = "asking")]
     pub awaiting_idle_query: u64,
     /// Packets that arrived before their session was replicated, and are queued until it arrives.
-    #[serde(rename = "parked_packets", default)]
+    #[serde(rename = "parked_packets")]
     pub packets_awaiting_session: u64,
     /// First packets that are held until peers acknowledge their session (`setup_ack`).
-    #[serde(rename = "held_packets", default)]
+    #[serde(rename = "held_packets")]
     pub packets_awaiting_setup_ack: u64,
     /// Outcomes of the packets that waited as `parked_packets` or `held_packets` since startup, named as in
     /// `tidegate_waiting_packets_total`.
-    #[serde(rename = "waited_packets", default)]
+    #[serde(rename = "waited_packets")]
     pub waited_packets_by_outcome: BTreeMap<String, u64>,
     /// Time needed to detect a dead node, in milliseconds.
-    #[serde(rename = "detection_ms", default)]
+    #[serde(rename = "detection_ms")]
     pub failure_detection_ms: u32,
     /// This node's view of which nodes are alive and in sync, including itself.
     #[serde(rename = "view")]
@@ -62,10 +62,8 @@ pub struct SyncStatus {
     /// `asked` counts idle queries. `rebirths` counts sessions that this node dropped and then restored,
     /// because a peer showed that they were still valid. `refused_birth_of_another` counts records that were
     /// rejected as `birth_of_another` (see a peer's `refused_by_reason`).
-    #[serde(default)]
     pub counters: BTreeMap<String, u64>,
     /// Stalled workers. Their counts date from before the stall, or are missing.
-    #[serde(default)]
     pub unanswered_workers: Vec<u16>,
 }
 
@@ -190,32 +188,24 @@ pub struct SyncPeer {
     #[serde(rename = "resync_coming")]
     pub is_receiving_resync: bool,
     /// Approximate number of sessions received in the current incoming resync; null if none is in progress.
-    #[serde(default)]
     pub resync_received_sessions: Option<u64>,
     /// Approximate number of sessions that the peer owns; null without its heartbeats. A resync sends those that
     /// the policy replicates.
-    #[serde(default)]
     pub owned_sessions: Option<u64>,
     /// Sessions that the background comparison with the peer has repaired, on either node.
-    #[serde(default)]
     pub repaired_sessions: u64,
     /// Time since the two session tables were last found equal, in milliseconds; null if they never were.
-    #[serde(default)]
     pub tables_agreed_age_ms: Option<u64>,
     /// True if the peer is alive, but replication with it makes no progress in at least one direction.
-    #[serde(default)]
     pub replication_failed: bool,
     /// True if the background comparison keeps finding sessions to repair.
-    #[serde(default)]
     pub tables_diverge: bool,
     /// The address at which the peer was reached.
-    #[serde(default)]
     pub address: Option<String>,
     /// The reason why the peer is unreachable.
     #[serde(rename = "problem", default, skip_serializing_if = "Option::is_none")]
     pub unreachable_reason: Option<String>,
     /// Round-trip time in microseconds.
-    #[serde(default)]
     pub rtt_us: Option<u64>,
 }
 

@@ -13,12 +13,11 @@ pub enum WatchLine {
         #[serde(rename = "node")]
         queried_node: String,
         /// All nodes whose sessions are reported.
-        #[serde(rename = "nodes", default)]
+        #[serde(rename = "nodes")]
         watched_nodes: Vec<String>,
         /// Workers that did not respond. Their sessions are not reported.
         unanswered_workers: Vec<u16>,
         /// Nodes that did not respond. They are retried.
-        #[serde(default)]
         unanswered_nodes: Vec<super::UnansweredNode>,
     },
     /// A node stopped responding and is retried. Its events are missed in the meantime.

@@ -85,7 +85,7 @@ pub(super) async fn run(
 }
 
 /// Joins the cluster, with the operator's consent if that discards lists or blocks. The first request never
-/// carries the consent, because an older daemon would reject the field.
+/// carries the consent, because the daemon's refusal says what would be discarded.
 async fn join(
     client: &ControlClient,
     yes: bool,

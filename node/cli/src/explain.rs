@@ -38,7 +38,7 @@ pub(super) async fn run(
     }
 }
 
-/// A candidate has a path of its own, so that an older daemon refuses it instead of answering for its active policy.
+/// A candidate has a path of its own, so that a daemon of 0.10.0 refuses it instead of answering for its active policy.
 async fn request_trace(
     client: &ControlClient,
     query: &ExplainQuery,
@@ -232,6 +232,7 @@ mod tests {
                 "id": "1-1-1", "protocol": "tcp", "protocol_number": 6, "state": state, "from_zone": "lan", "to_zone": "wan",
                 "policy": "lan/wan/web", "revision": 1, "application": null, "timeout_s": 2.0, "timeout_source": "", "remaining_s": 1.0,
                 "idle_s": 0.1, "age_s": 0.1, "started_at": "", "worker": 0,
+                "origin": "fw-1", "owner": "fw-1", "replicas": [], "resource_manager": false,
                 "forward": direction(forward_packets), "reply": direction(reply_packets),
             });
             let node = Explanation { outcome: "forwarded".to_owned(), ..Explanation::default() };
@@ -263,6 +264,7 @@ mod tests {
                 "id": "1-1-1", "protocol": "udp", "protocol_number": 17, "state": "replied",
                 "from_zone": "lan", "to_zone": "wan", "policy": "lan/wan/out", "revision": 1,
                 "timeout_source": "", "idle_s": 0.1, "age_s": 0.1, "started_at": "", "worker": 0,
+                "origin": "fw-1", "owner": "fw-1", "replicas": [], "resource_manager": false,
                 "forward": direction, "reply": direction, "uplink": uplink,
             });
             let session: SessionDetails = serde_json::from_value(session).unwrap();

@@ -334,7 +334,7 @@ async fn fetch_revision(client: &ControlClient, number: Option<u32>) -> Result<D
         label: format!("revision {}{active_note}", policy.revision),
         revision: Some(policy.revision),
         file_name: None,
-        // A daemon before 0.11.0 does not hide the peer records that other members write.
+        // A daemon of 0.10.0 does not hide the peer records that other members write.
         text: without_peer_records(&policy.text).into_owned(),
         added_peers: policy.added_peers,
     })

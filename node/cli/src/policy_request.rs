@@ -1,11 +1,11 @@
-//! Sends a new policy to a daemon that may still run an earlier release.
+//! Sends a new policy to a daemon that may still run release 0.10.0.
 
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::CommandFailure;
 use tidegate_api::{ApplyRequest, PolicyChangeResponse, request};
 use tidegate_policy::peer_records::PeerMode;
 
-/// A daemon before 0.11.0 rejects these fields. They only relax checks that it does not have, or update records
+/// A daemon of 0.10.0 rejects these fields. They only relax checks that it does not have, or update records
 /// that it does not keep.
 const NEWER_FIELDS: [&str; 3] = ["`is_stored_policy`", "`peer_mode`", "`kept_peers`"];
 

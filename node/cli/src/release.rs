@@ -215,7 +215,7 @@ mod tests {
         }
     }
 
-    /// Fails if a reboot undoes a release, or if the rules of an older release get a command that they cannot load.
+    /// Fails if a reboot undoes a release, or if saved rules without a forward chain get a command that they cannot load.
     #[test]
     fn release_is_saved_with_the_forward_chain() {
         let dir = tempfile::tempdir().unwrap();

@@ -6,7 +6,7 @@ use super::output::{
 };
 use super::session::{format_replicas, warn_if_host_bits_set, warn_unanswered_workers_and_nodes};
 use std::io::{self, BufWriter, Write};
-use tidegate_api::client::ControlClient;
+use tidegate_api::client::{ControlClient, failure_from_json_error};
 use tidegate_api::exit::{CommandFailure, CommandResult};
 use tidegate_api::request;
 use tidegate_api::{
@@ -32,12 +32,12 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: Ses
     let mut end: Option<SessionListEnd> = None;
     while let Some(line) = lines.next_line().await? {
         let list_end = if output == OutputFormat::Json {
-            match RawSessionListLine::parse(&line).map_err(response_parse_error)? {
+            match RawSessionListLine::parse(&line).map_err(failure_from_json_error)? {
                 RawSessionListLine::Session(json) => printer.write_json(json.get()).map(|()| None),
                 RawSessionListLine::End(e) => Ok(Some(e)),
             }
         } else {
-            match SessionListLine::parse(&line).map_err(response_parse_error)? {
+            match SessionListLine::parse(&line).map_err(failure_from_json_error)? {
                 SessionListLine::Session(session) => printer.add_session(&session).map(|()| None),
                 SessionListLine::End(e) => Ok(Some(e)),
             }
@@ -57,12 +57,6 @@ pub(super) async fn run(client: &ControlClient, output: OutputFormat, query: Ses
         }
         None => Err(CommandFailure::error("the session list ended unexpectedly; see the daemon's log")),
     }
-}
-
-fn response_parse_error(e: serde_json::Error) -> CommandFailure {
-    CommandFailure::error(format!(
-        "cannot parse the daemon's response: {e}; the daemon may be running a different version"
-    ))
 }
 
 /// Prints sessions as they arrive, either as table rows or as a JSON array with one session per line.

@@ -4,7 +4,7 @@ use super::OutputFormat;
 use super::output::{print, print_verbatim, warn_unanswered_workers};
 use serde::de::DeserializeOwned;
 use tidegate_api::UnansweredNode;
-use tidegate_api::client::ControlClient;
+use tidegate_api::client::{ControlClient, failure_from_json_error};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request::{ApiRequest, JsonLines};
 
@@ -38,11 +38,7 @@ pub(super) async fn print_stream<Q: ApiRequest<Response = JsonLines<T>>, T: Dese
                 format!("the daemon stopped; {disconnect_message}"),
             ));
         };
-        let parsed: T = serde_json::from_slice(&line).map_err(|e| {
-            CommandFailure::error(format!(
-                "cannot parse the daemon's response: {e}; the daemon may be running a different version"
-            ))
-        })?;
+        let parsed: T = serde_json::from_slice(&line).map_err(failure_from_json_error)?;
         exit = exit_for_line(&parsed).unwrap_or(exit);
         match output {
             OutputFormat::Json => print_verbatim(&format!("{}\n", String::from_utf8_lossy(&line)))?,

@@ -16,7 +16,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const OCCUPANCY_RESPONSE: &str = r#"{"nodes":[{"node":"fw-1","node_id":1,"owned":900,"used":900,"capacity":1000,
 "occupancy_percent":90.0,"growth_per_s":0.0}],"cluster":{"sessions":900,"capacity":1000,"occupancy_percent":90.0,
 "growth_per_s":0.0},"high_watermark":80,"low_watermark":60,"ageing":{"epoch":0,"aggressive":false,
-"decided_by":"cluster","cause":null,"since":null},"history_percent":[90.0],"history_step_s":5,
+"decided_by":"cluster","cause":null,"since":null,"idle_sessions_displaced":0},"history_percent":[90.0],"history_step_s":5,
 "unanswered_nodes":[{"node":"fw-2","node_id":2,"why":"it is down"}]}"#;
 
 /// A fake daemon that serves the requests of `top` and `events`.
@@ -56,9 +56,11 @@ fn serve_request(mut stream: UnixStream) {
     let path = request_line.split(' ').nth(1).unwrap_or_default();
     let body = match path.split('?').next() {
         Some("/v1/cluster/occupancy") => OCCUPANCY_RESPONSE,
-        Some("/v1/sessions") => "{\"end\":{\"listed\":0,\"matched\":0,\"unanswered_workers\":[]}}\n",
+        Some("/v1/sessions") => {
+            "{\"end\":{\"listed\":0,\"matched\":0,\"unanswered_workers\":[],\"unanswered_nodes\":[]}}\n"
+        }
         Some("/v1/events") => super::events::EVENTS_RESPONSE,
-        Some("/v1/cluster/history") => "{\"current\":true,\"entries\":[]}",
+        Some("/v1/cluster/history") => "{\"current\":true,\"entries\":[],\"ageing\":[]}",
         _ => "",
     };
     // Ignore write errors, because the client may already have disconnected.

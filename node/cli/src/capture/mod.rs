@@ -22,7 +22,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
-use tidegate_api::client::{ControlClient, StreamedLines};
+use tidegate_api::client::{ControlClient, StreamedLines, failure_from_json_error};
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{CaptureLine, CaptureRequest, SessionQuery, WatchParticipants, request};
 use tokio::time::{Instant, sleep_until};
@@ -161,8 +161,7 @@ impl<W: Write> RunningCapture<W> {
                 )
             };
             let parsed = next.and_then(|line| {
-                CaptureLine::parse(&line.ok_or_else(daemon_stopped_error)?)
-                    .map_err(|e| CommandFailure::error(format!("cannot parse the daemon's response: {e}")))
+                CaptureLine::parse(&line.ok_or_else(daemon_stopped_error)?).map_err(failure_from_json_error)
             });
             let is_within_size_limit = match parsed {
                 Ok(CaptureLine::End) => return Ok(StopReason::TimeLimit),

@@ -205,7 +205,7 @@ mod tests {
 
     fn standby_status() -> Status {
         Status {
-            version: "0.5.0".into(),
+            version: "0.11.0".into(),
             node: "fw-2".into(),
             node_id: 2,
             role: MemberRole::Node,

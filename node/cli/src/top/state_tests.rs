@@ -19,6 +19,7 @@ pub(in crate::top) fn tcp_session(
         "from_zone": "outside", "to_zone": "inside", "policy": "outside/inside/web", "revision": 1,
         "application": null, "timeout_s": 1800.0, "timeout_source": "protocol", "remaining_s": remaining_s,
         "idle_s": 0.0, "age_s": age_s, "started_at": "2025-03-04T10:15:30.123Z", "worker": 0, "owner": "fw-1",
+        "origin": "fw-1", "replicas": [], "resource_manager": false,
         "forward": direction("198.51.100.7", 50000, "192.0.2.5", 443, 0),
         "reply": direction("192.0.2.5", 443, "198.51.100.7", 50000, bytes),
     });
