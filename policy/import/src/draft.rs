@@ -358,8 +358,7 @@ fn serialize_description<S: Serializer>(text: &Option<String>, serializer: S) ->
     serializer.serialize_str(&line[..line.floor_char_boundary(MAX_DESCRIPTION_BYTES)])
 }
 
-/// Serializes a single value as a scalar, because clusters that use an older format version do not accept a
-/// list in these fields.
+/// Serializes a single value as a scalar, and several values as a list.
 fn serialize_one_or_list<S: Serializer>(values: &[String], serializer: S) -> Result<S::Ok, S::Error> {
     match values {
         [one] => one.serialize(serializer),

@@ -55,17 +55,12 @@ impl ScheduleWriter {
         Ok(self.names_by_schedule.entry(schedule).or_insert_with(allocate).clone())
     }
 
-    /// Adds the schedules that the draft's rules use, and a remark on the cluster format that they need.
+    /// Adds the schedules that the draft's rules use, and a remark on their time zones.
     pub(crate) fn finish(self, draft: &mut DraftPolicy, report: &mut ImportReport) {
         let used: BTreeSet<&String> = draft.rule.iter().flat_map(|rule| &rule.timing.schedule).collect();
         let schedules = self.names_by_schedule.into_iter().filter(|(_, name)| used.contains(name));
         draft.schedule = schedules.map(|(schedule, name)| DraftSchedule { name, ..schedule }).collect();
         draft.schedule.sort();
-        if draft.rule.iter().any(|rule| rule.timing.is_timed()) {
-            let message =
-                "Schedules and expiring rules need cluster format 12, so upgrade every member first";
-            report.remarks.push(message.to_owned());
-        }
         let zones: BTreeSet<&str> = draft.schedule.iter().map(|it| it.time_zone.as_str()).collect();
         if !zones.is_empty() {
             report.remarks.push(format!("Time zone of the schedules: {}", Vec::from_iter(zones).join(", ")));

@@ -44,7 +44,7 @@ pub(super) fn convert_clamps(
         return Some(DraftMss { all_tcp: DraftMssLimit::Bytes(lowest) });
     }
     let remark: &str = "The imported policy clamps the MSS of all TCP connections to the MTU (`mss.all_tcp = \
-        \"mtu\"`). Every member of the cluster must run Tidegate 0.10.0 or later";
+        \"mtu\"`)";
     report.remarks.push(remark.to_owned());
     Some(DraftMss { all_tcp: DraftMssLimit::Keyword("mtu") })
 }

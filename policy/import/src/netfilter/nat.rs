@@ -25,8 +25,7 @@ use tidegate_rules::NAT_RULES_PER_KIND_MAX;
 
 /// Maximum length of a list in `[[destination_nat]]`.
 const MAX_DNAT_LIST_LEN: usize = 64;
-/// Up to this many port ranges are written as separate tables instead of one table with a port list. A list
-/// requires cluster format 6, which older clusters do not accept.
+/// Up to this many port ranges are written as separate tables instead of one table with a port list.
 const MAX_DNAT_RANGES_WRITTEN_SEPARATELY: usize = 4;
 /// Up to this many zones get a table each. Beyond that, exempting the other zones may need fewer tables.
 const MAX_ZONES_LISTED_SEPARATELY: usize = 3;

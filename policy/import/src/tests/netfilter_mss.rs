@@ -27,7 +27,9 @@ fn path_mtu_clamp_becomes_mtu() {
     {
         assert!(imported.policy.contains("all_tcp = \"mtu\""), "{}", imported.policy);
         parse_valid_policy(&imported);
-        assert!(summary_contains(&imported, "0.10.0") && !has_mss_finding(&imported, ""));
+        assert!(
+            summary_contains(&imported, "all TCP connections to the MTU") && !has_mss_finding(&imported, "")
+        );
     }
 }
 

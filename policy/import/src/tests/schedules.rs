@@ -52,10 +52,7 @@ fn assert_not_converted(imported: &ImportResult, reason: &str) {
         "{}",
         imported.policy
     );
-    assert!(
-        !imported.policy.contains("[[schedule]]")
-            && !imported.summary(true).to_string().contains("format 12")
-    );
+    assert!(!imported.policy.contains("[[schedule]]"));
     assert_ports(imported, "UTC", &[("05 12:00", &[80])]);
     assert_in_summary(imported, reason);
 }
@@ -124,7 +121,6 @@ fn junos_days_override_daily_times() {
     assert_ports(&imported, "Asia/Kolkata", &weekend);
     assert!(imported.has_no_traffic_differences() && imported.not_imported.is_empty(), "{imported:#?}");
     assert!(imported.policy.contains("\"mon-thu 08:00-18:00\""), "{}", imported.policy);
-    assert_in_summary(&imported, "need cluster format 12");
     assert_eq!(kept_sessions(&imported), [false]);
 }
 
@@ -190,7 +186,6 @@ fn fortios_policies_expire() {
     let text: String = fortios("policy-expiry enable; policy-expiry-date 2027-07-05 18:00:00", &[]);
     let imported = import_in(BERLIN, Vendor::FortiOs, &text);
     assert_ports(&imported, "Europe/Berlin", &[("05 17:59:59", OPEN), ("05 18:00", CLOSED)]);
-    assert_in_summary(&imported, "need cluster format 12");
     assert_not_converted(&import_in(None, Vendor::FortiOs, &text), "`--time-zone`");
 }
 
@@ -239,7 +234,6 @@ fn iptables_stop_times_are_inclusive() {
             [("05 07:59:59", CLOSED), ("05 08:00", OPEN), ("05 18:00", OPEN), ("05 18:00:01", CLOSED)];
         assert_ports(&imported, zone, &hours);
         assert_ports(&imported, zone, &[("10 12:00", CLOSED), ("12 09:00", OPEN), ("12 09:00:01", CLOSED)]);
-        assert_in_summary(&imported, "need cluster format 12");
     }
 }
 
