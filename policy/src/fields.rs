@@ -89,18 +89,14 @@ pub(super) fn array_elements_or_single_value<'t>(value: SpannedValue<'t>) -> &'t
 /// Maximum number of entries in the `destination_port` or `protocol` list of one table.
 const PORT_OR_PROTOCOL_ENTRIES_MAX: usize = 64;
 
-/// Returns the key's single value, or the elements of its list. A list needs the cluster format `list_format`.
+/// Returns the key's single value, or the elements of its list.
 pub(super) fn port_or_protocol_list<'t>(
     section: &TomlSection<'t>,
     key: &str,
-    list_format: u16,
     r: &mut DiagnosticCollector<'_>,
 ) -> &'t [Spanned<DeValue<'t>>] {
     let Some(value) = section.get(key) else { return &[] };
     let elements = array_elements_or_single_value(value);
-    if value.get_ref().as_array().is_some() {
-        section.record_required_cluster_format(list_format, key, r);
-    }
     if elements.is_empty() || elements.len() > PORT_OR_PROTOCOL_ENTRIES_MAX {
         let message = format!(
             "`{key}` in {} has {} entries, but must have 1 to {PORT_OR_PROTOCOL_ENTRIES_MAX}",

@@ -34,7 +34,7 @@ pub struct DiagnosticCollector<'a> {
     warnings: DiagnosticBuffer,
     /// The remaining budget of name comparisons for suggestions. See [`super::suggest`].
     pub(super) suggestion_comparisons_left: u32,
-    /// The key that requires the newest cluster format, or `None` if format 0 is enough.
+    /// The key that requires the newest cluster format, or `None` if the previous release accepts the file.
     pub(super) key_requiring_newest_format: Option<KeyRequiringClusterFormat>,
     /// False if part of the file was skipped because of syntax errors. Nothing is then reported as missing.
     pub(super) is_fully_parsed: bool,

@@ -1,4 +1,4 @@
-//! Feeds the manual's policy examples to the binary of an older release, to find policy keys and values that
+//! Feeds the manual's policy examples to the binary of the previous release, to find policy keys and values that
 //! do not record the cluster format that they need.
 
 use std::collections::BTreeSet;
@@ -7,33 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use tidegate_policy::check;
+use tidegate_policy::keys::NEW_KEYS_FORMAT;
+use tidegate_sync::format::Format;
 
-use crate::upgrade::{NEWEST_POLICY_FORMAT, newest_format_policy, release_binaries};
+use crate::upgrade::{newest_format_policy, release_binaries};
 
-/// The newest cluster format of each release series.
-const RELEASE_FORMATS: [(&str, u16); 10] = [
-    ("0.1.", 0),
-    ("0.2.", 1),
-    ("0.3.", 5),
-    ("0.4.", 6),
-    ("0.5.", 7),
-    ("0.6.", 8),
-    ("0.7.", 9),
-    ("0.8.", 10),
-    ("0.9.", 11),
-    ("0.10.", 12),
-];
-
-fn newest_format_of(binary: &Path) -> u16 {
-    let output = String::from_utf8(Command::new(binary).arg("--version").output().unwrap().stdout).unwrap();
-    let version = output.split_whitespace().nth(1).unwrap_or_default();
-    // Release 0.5.0 reports itself as 0.4.0, but only the former has this command.
-    let can_restore =
-        Command::new(binary).args(["policy", "restore", "--help"]).output().unwrap().status.success();
-    let version = if version == "0.4.0" && can_restore { "0.5.0" } else { version };
-    let release = RELEASE_FORMATS.iter().find(|(series, _)| version.starts_with(series));
-    release.unwrap_or_else(|| panic!("add this release to RELEASE_FORMATS: {output}")).1
-}
+const _: () = assert!(
+    NEW_KEYS_FORMAT > Format::PREVIOUS.0,
+    "every member knows the marked policy keys: delete the uses of NEW_KEYS_FORMAT, and raise it"
+);
 
 fn files_under(path: PathBuf) -> Vec<PathBuf> {
     if !path.is_dir() {
@@ -86,13 +68,12 @@ fn with_missing_zones(mut text: String) -> String {
 mod two_releases {
     use super::*;
 
-    /// Fails if the older release rejects an example that this release would let a mixed cluster commit. The older
+    /// Fails if the previous release rejects an example that this release would let a mixed cluster commit. The older
     /// member would then keep its previous policy, and forward nothing after a restart.
     #[lab_test]
     #[ignore = "needs a binary of the previous release: run `make upgrade-test`"]
     fn members_of_two_releases_agree_on_policy_examples() {
         let [older, _] = release_binaries();
-        let older_format = newest_format_of(&older);
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("policy.toml");
         let (mut accepted, mut rejected, mut gaps) = (0, 0, Vec::new());
@@ -101,21 +82,20 @@ mod two_releases {
             let text = with_missing_zones(text);
             // This skips node configurations, and fragments that lack more than their zones.
             let Some(policy) = check(&text, &location).parsed_policy else { continue };
-            let format = policy.key_needing_newest_format.map_or(0, |key| key.min_cluster_format);
             fs::write(&file, &text).unwrap();
             let output = Command::new(&older).args(["policy", "check"]).arg(&file).output().unwrap();
             match output.status.code() {
-            Some(0) => accepted += 1,
-            Some(2) if format > older_format => rejected += 1,
-            _ => gaps.push(format!(
-                "{location} needs only format {format}, but a release with format {older_format} rejects it:\n{}{}",
-                String::from_utf8_lossy(&output.stdout),
-                String::from_utf8_lossy(&output.stderr)
-            )),
-        }
+                Some(0) => accepted += 1,
+                Some(2) if policy.key_needing_newest_format.is_some() => rejected += 1,
+                _ => gaps.push(format!(
+                    "{location} needs no new format, but the previous release rejects it:\n{}{}",
+                    String::from_utf8_lossy(&output.stdout),
+                    String::from_utf8_lossy(&output.stderr)
+                )),
+            }
         }
         assert!(gaps.is_empty(), "{}", gaps.join("\n"));
         assert!(accepted + rejected >= 30, "only {accepted} + {rejected} examples are complete policies");
-        assert!(rejected > 0 || older_format >= NEWEST_POLICY_FORMAT.0, "no example uses a newer format");
+        assert!(rejected > 0, "no example uses the new format");
     }
 }

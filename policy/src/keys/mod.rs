@@ -5,6 +5,10 @@ mod schema;
 pub use schema::json_schema;
 use std::ops::RangeInclusive;
 
+/// The cluster format of the keys and values that the previous release rejects. A cluster accepts them only once it
+/// has this format. After a release, delete every mark and check that uses this constant, and raise it.
+pub const NEW_KEYS_FORMAT: u16 = 13;
+
 /// The keys that a table accepts, and the invalid keys that get a specific error message.
 #[derive(Clone, Copy, Debug)]
 pub struct TableKeys {
@@ -24,7 +28,7 @@ pub struct Key {
     pub description: &'static str,
     pub value_type: ValueType,
     pub if_absent: IfAbsent,
-    /// The first cluster format in which every member understands the key.
+    /// [`NEW_KEYS_FORMAT`] if the previous release rejects the key, and otherwise 0.
     pub min_cluster_format: u16,
 }
 
@@ -103,15 +107,15 @@ impl ValueType {
     }
 }
 
-/// Defines [`TableKeys`] constants. Each key is written as `"name": ValueType, IfAbsent;`, with `, format N`
-/// before the semicolon if it needs a cluster format. The doc comments become the descriptions.
+/// Defines [`TableKeys`] constants. Each key is written as `"name": ValueType, IfAbsent;`, with
+/// `, format NEW_KEYS_FORMAT` before the semicolon if it is new. The doc comments become the descriptions.
 #[macro_export]
 macro_rules! table_keys {
     ($(
         $(#[doc = $table_doc:literal])*
         $visibility:vis const $table:ident $(($invalid:ident: $names:expr))? {$(
             $(#[doc = $doc:literal])*
-            $name:literal: $value_type:expr, $if_absent:expr $(, format $format:literal)?;
+            $name:literal: $value_type:expr, $if_absent:expr $(, format $format:expr)?;
         )+}
     )+) => {$(
         $visibility const $table: $crate::keys::TableKeys = {

@@ -60,7 +60,6 @@ pub(crate) fn parse_static_nat(
                 builder.add_v4(&section, entry, r);
             }
             ((outside_text_offset, IpNet::V6(outside)), (inside_text_offset, IpNet::V6(inside))) => {
-                section.record_required_cluster_format(6, "outside", r);
                 let entry: StaticNatEntry<Ipv6Net> =
                     StaticNatEntry { name, zone, outside, outside_text_offset, inside, inside_text_offset };
                 builder.add_v6(&section, entry, r);
@@ -326,10 +325,7 @@ fn parse_destinations(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>
     let (interface_keywords, texts): (Vec<_>, Vec<_>) =
         texts.into_iter().partition(|(_, text)| *text == KEYWORD_INTERFACE);
     let prefixes = texts.into_iter().filter_map(|(offset, text)| match text {
-        "any" => {
-            section.record_required_cluster_format(6, "destination", r);
-            Some(Ipv4Net::default())
-        }
+        "any" => Some(Ipv4Net::default()),
         text => require_v4(parse_prefix(text, offset, r)?, offset, r),
     });
     (prefixes.collect(), !interface_keywords.is_empty())
@@ -343,7 +339,6 @@ fn parse_server_address(
 ) -> Option<Option<Ipv4Addr>> {
     let keyword = section.get("address").and_then(|value| value.get_ref().as_str());
     if keyword == Some(KEYWORD_KEEP) {
-        section.record_required_cluster_format(6, "address", r);
         return Some(None);
     }
     let (offset, server) = parse_required_prefix(section, "address", "the address of the server", r)?;
@@ -366,7 +361,7 @@ fn parse_protocols_and_port_mapping(
     section: &TomlSection<'_>,
     r: &mut DiagnosticCollector<'_>,
 ) -> (Vec<u8>, Vec<PortRange>, Option<u16>) {
-    let mut list = |key| port_or_protocol_list(section, key, 6, r);
+    let mut list = |key| port_or_protocol_list(section, key, r);
     let (protocols, port_values) = (list("protocol"), list("destination_port"));
     let protocols: Vec<u8> =
         protocols.iter().filter_map(|value| parse_protocol(value, 1, &section.diagnostic_label, r)).collect();

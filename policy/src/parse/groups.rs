@@ -302,15 +302,6 @@ fn check_router_advertisement_sources(
             "add \"fe80::1\" to the group's `addresses` for each LAN, but not for a provider's network";
         r.error(offset, message, help.to_owned());
     }
-    if group
-        .virtual_addresses
-        .iter()
-        .any(|(port, address)| address.is_ipv6() && !has_link_local_address(group, port))
-    {
-        r.require_cluster_format(9, offset, || {
-            "`advertise` on only some of a group's IPv6 interfaces".to_owned()
-        });
-    }
 }
 
 /// Parses `advertise_dns`, which can name only the ports on which `group` sends router advertisements.

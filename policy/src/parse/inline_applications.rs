@@ -40,7 +40,6 @@ pub(crate) fn declare(
                 "write tcp, udp or sctp with a port or a range, such as \"tcp/8080\" or \"udp/5000-5010\"";
             r.error(at, format!("{} is not a protocol and a port", quote_for_message(name)), help.to_owned());
         }
-        r.require_cluster_format(8, at, || format!("the application `{name}`"));
         index.insert(name.into(), applications.len() as u32);
         applications.push(Application {
             name: name.into(),
@@ -77,7 +76,7 @@ mod tests {
     const RULE: &str = "[[rule]]\nname = 'r'\nfrom = 'any'\nto = 'any'\nsource = 'any'\ndestination = 'any'\naction = 'permit'\n";
 
     #[test]
-    fn direct_ports_and_lists_need_format_8() {
+    fn direct_ports_and_lists_become_terms() {
         for text in [
             format!("{RULE}application = ['tcp/8080', 'tcp/90-99']"),
             "zone = [{ name = 'a', services = ['tcp/8080', { service = 'tcp/90-99', source = 'any' }] }]"
@@ -90,7 +89,6 @@ mod tests {
                 terms.map(|it| format!("{} {}", it.protocol, it.destination_ports)).collect::<Vec<_>>(),
                 ["6 8080", "6 90-99"]
             );
-            assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 8);
         }
     }
 

@@ -306,7 +306,7 @@ fn parse_term(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>) -> Vec
             r.error(crate::reader::start_offset(value), message, help.to_string());
             return Vec::new();
         }
-        let values = fields::port_or_protocol_list(section, key, 8, r);
+        let values = fields::port_or_protocol_list(section, key, r);
         values.iter().filter_map(|value| parse_port_range(value, key, &section.diagnostic_label, r)).collect()
     };
     let (sources, destinations) = (ranges("source_port"), ranges("destination_port"));

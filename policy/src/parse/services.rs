@@ -147,9 +147,6 @@ fn resolve_service(
 ) -> Option<ServiceRef> {
     let builtin_index = NODE_SERVICES.iter().position(|service| service.name == name);
     if let Some(i) = builtin_index.filter(|_| !objects.application_index_by_name.contains_key(name)) {
-        if name == "dhcp-server" {
-            r.require_cluster_format(9, at, || format!("the service `{name}`"));
-        }
         return u16::try_from(i).ok().map(ServiceRef::NodeService);
     }
     objects.resolve_application(name, at, r).map(ServiceRef::Application)

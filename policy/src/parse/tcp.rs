@@ -97,7 +97,6 @@ pub(crate) fn parse_mss(root: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>)
     match section.get("all_tcp").map(|value| (value, value.get_ref())) {
         None => {}
         Some((_, DeValue::String(text))) if text == "mtu" => {
-            section.record_required_cluster_format(12, "all_tcp", r);
             settings.fits_mtu = true;
         }
         Some((_, DeValue::Integer(_))) => {

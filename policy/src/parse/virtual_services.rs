@@ -1,5 +1,6 @@
 //! Parses `[[virtual_service]]`.
 
+use crate::keys::NEW_KEYS_FORMAT;
 use crate::location::quote_for_message;
 use crate::parse::keys::VIRTUAL_SERVICE_KEYS;
 use crate::parse::objects::{IndexByName, open_named_tables};
@@ -59,7 +60,7 @@ pub(crate) fn parse_virtual_services(
                     continue 'tables;
                 }
                 if let Some(redirect) = forwards_of(endpoint, file).next() {
-                    r.require_cluster_format(13, section.header_offset, || {
+                    r.require_cluster_format(NEW_KEYS_FORMAT, section.header_offset, || {
                         format!("{} beside destination_nat `{}`", section.diagnostic_label, redirect.name)
                     });
                 }

@@ -4,7 +4,7 @@ use crate::check;
 use tidegate_rules::timeouts::AgeoutCutoff;
 use tidegate_rules::{AgingSettings, EarlyAgeoutScope, PolicyFile};
 
-/// The zone `tunnel` needs no `services`, which would raise the format that the policy needs.
+/// The zone `tunnel` needs no `services`.
 const ZONE_AND_RULE: &str = "
 [[zone]]
 name = \"tunnel\"
@@ -112,21 +112,10 @@ half_open_percent = 8
     assert_eq!((limits.sessions_per_source, limits.half_open_percent), (7, 8));
     assert_eq!([limits.effective_reserve_percent(true), limits.effective_reserve_percent(false)], [2, 0]);
     assert!(file.rules[0].may_use_session_reserve);
-    for table_text in ["[aging]\n", "[limits]\n", ""] {
-        assert_eq!(
-            check_with_rule(table_text)
-                .2
-                .unwrap()
-                .key_needing_newest_format
-                .map(|key| key.min_cluster_format),
-            Some(1),
-            "{table_text:?}"
-        );
-    }
 }
 
 #[test]
-fn displace_idle_takes_seconds_or_a_share_and_needs_format_11() {
+fn displace_idle_takes_seconds_or_a_share() {
     let check = |value: &str| {
         check_with_rule(&format!(
             "[aging]\nhigh_watermark = 80\nlow_watermark = 60\ndisplace_idle = {value}\n"
@@ -140,7 +129,6 @@ fn displace_idle_takes_seconds_or_a_share_and_needs_format_11() {
     ] {
         let file = check(value).unwrap();
         assert_eq!(file.aging.displace_idle, Some(expected));
-        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
     }
     for value in ["0", "-1", "'0%'", "'101%'", "'15m'", "true", "0.5", "''"] {
         assert!(check(value).is_none(), "{value}");

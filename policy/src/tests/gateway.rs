@@ -75,24 +75,6 @@ fn b4_to_b7_settings_parse_with_defaults() {
     );
 }
 
-/// Fails if these keys could be sent to members that do not support them.
-#[test]
-fn gateway_keys_require_format_1() {
-    let format = |text: &str| {
-        check(text, "p")
-            .parsed_policy
-            .and_then(|file| file.key_needing_newest_format)
-            .map(|key| key.min_cluster_format)
-    };
-    for text in [
-        gateway_policy(INSIDE_LINE, AUTH_GROUP_LINES, &user_lines()),
-        "[tcp]\nsyn_check_in_tunnel = false\n".into(),
-        "[mss]\ntunnel = 1200\n".into(),
-    ] {
-        assert_eq!(format(&text), Some(1), "{text}");
-    }
-}
-
 /// Fails if a key of `[tcp]` or `[mss]` does not reach the engine, or a default changes.
 #[test]
 fn j7_j8_tunnel_settings_are_compiled() {

@@ -63,19 +63,6 @@ fn groups_are_read_and_have_defaults() {
     assert_eq!(group_diagnostics(both), [""; 0]);
 }
 
-/// Fails if a policy with groups could be sent to members that do not support groups.
-#[test]
-fn groups_require_format_1() {
-    let required_format = |text: &str| {
-        check(text, "p")
-            .parsed_policy
-            .and_then(|file| file.key_needing_newest_format)
-            .map(|key| key.min_cluster_format)
-    };
-    assert_eq!(required_format(GROUP_WITH_ALL_KEYS), Some(1));
-    assert_eq!(required_format(""), None);
-}
-
 /// Fails if an address that is not a unicast host address is accepted, or the error suggests no fix.
 #[test]
 fn virtual_addresses_must_be_unicast_hosts() {
@@ -191,22 +178,16 @@ fn group_limits_are_enforced() {
     assert_eq!(errors(monitors(17)), ["more than 16 monitors in group `1`"]);
 }
 
-// Release 0.6.0 rejects such a policy, and would deny all traffic.
 #[test]
-fn advertising_only_on_the_lan_needs_format_9() {
-    let text = "[[group]]\nid = 1\nadvertise = true\naddresses = { lan = 'fe80::1', wan = '2001:db8::1' }\n";
-    for (text, format) in [(text, 9), (&text.replace("2001:db8", "fe80"), 1)] {
-        let file = crate::check(text, "p").parsed_policy.unwrap();
-        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, format);
-    }
+fn advertising_only_on_the_lan_is_accepted() {
+    let group = "advertise = true\naddresses = { lan = 'fe80::1', wan = '2001:db8::1' }\n";
+    assert!(check(&format!("[[group]]\nid = 1\n{group}"), "p").parsed_policy.is_some());
 }
 
 #[test]
 fn balance_rejects_what_cannot_work() {
     let group = "addresses.inside = \"10.0.2.1\"\nbalance = [\"inside\"]\n";
     assert_eq!(group_diagnostics(group), [""; 0]);
-    let file = check(&format!("[[group]]\nid = 1\n{group}"), "p").parsed_policy.unwrap();
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 10);
     let rule = "[[rule]]\nname = 'r'\nfrom = 'any'\nto = 'any'\nsource = 'any'\ndestination = 'any'\n\
                 application = 'dns'\naction = 'permit'\nsync = false";
     for (more, expected) in [
@@ -240,7 +221,6 @@ fn virtual_mac_is_derived_or_given() {
     ] {
         let file = check(&format!("{group}virtual_mac = {value}"), "p").parsed_policy.unwrap();
         assert_eq!(file.groups[0].virtual_mac_on("inside").unwrap().to_string(), expected);
-        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
     }
 }
 

@@ -223,25 +223,3 @@ fn rule_limit_replaces_source_zone_limit() {
         [tidegate_rules::ReversePath::Strict, tidegate_rules::ReversePath::Narrow]
     );
 }
-
-/// Fails if a cluster could accept a key that release 0.4.0 rejects, even one with its default value, or if
-/// the older keys of `[limits]` need the new format.
-#[test]
-fn limit_keys_need_cluster_format_7() {
-    for (text, format, key_name) in [
-        (
-            "[limits]\nsessions_per_source = 9\nhalf_open_percent = 9\n".to_owned(),
-            1,
-            "`limits` in the policy file",
-        ),
-        ("[limits]\nfair_share = true\n".to_owned(), 7, "`fair_share` in [limits]"),
-        ("limit = []\n".to_owned(), 7, "`limit` in the policy file"),
-        (limit_toml(""), 7, "`limit` in the policy file"),
-        (format!("{TWO_ZONES}limit = \"none\"\n"), 7, "`limit` in zone `b`"),
-        (format!("{TWO_ZONES}reverse_path = false\n"), 7, "`reverse_path` in zone `b`"),
-        (format!("{TWO_ZONES}{PERMIT_ALL_RULE}limit = \"none\"\n"), 7, "`limit` in rule `all`"),
-    ] {
-        let key = parse_policy(&text).key_needing_newest_format.unwrap();
-        assert_eq!((key.min_cluster_format, key.name.as_str()), (format, key_name), "{text}");
-    }
-}

@@ -24,7 +24,6 @@ fn rules_match_current_list_contents() {
     assert_eq!(report.warnings, [], "a rule with a list covers no other");
     let (file, mut names) = (report.parsed_policy.unwrap(), NameRegistry::default());
     assert_eq!(file.source_and_destination_names(&file.rules[1]), [vec!["any"], vec!["mirrors", "own"]]);
-    assert_eq!(file.key_needing_newest_format.as_ref().map(|key| key.min_cluster_format), Some(6));
     let empty = compile(&file, 1, &mut names).unwrap();
     let ranges = |prefix: &str| Arc::new(AddressRanges::from_prefixes(&[prefix.parse().unwrap()]));
     let lists =

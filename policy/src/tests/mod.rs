@@ -2,6 +2,7 @@
 
 mod aging;
 mod certificates;
+mod cluster_format;
 mod diagnostics;
 mod fixture;
 mod gateway;

@@ -252,8 +252,7 @@ fn ineffective_port_forwards_warn() {
     }
 }
 
-/// Fails if only the first element of a list is used, an exemption acts as a port forward, or these keys
-/// could be sent to members of an older release.
+/// Fails if only the first element of a list is used, or an exemption acts as a port forward.
 #[test]
 fn port_forward_supports_lists_and_exemptions() {
     let forwards = "[[group]]\nid = 1\naddresses = { outside = \"192.0.2.1\" }\n\
@@ -277,29 +276,6 @@ fn port_forward_supports_lists_and_exemptions() {
         (forward("198.51.100.1", proto::SCTP, 25), forward("10.0.0.53", proto::TCP, 25)),
         (None, None)
     );
-    let required_format =
-        check(&text, "p").parsed_policy.unwrap().key_needing_newest_format.map(|key| key.min_cluster_format);
-    assert_eq!(required_format, Some(6));
-}
-
-/// Fails if a port forward that release 0.3.0 rejects could be sent to a cluster of format 5, or if one that
-/// it accepts could not.
-#[test]
-fn each_newer_port_forward_value_needs_format_6() {
-    for (keys, format) in [
-        ("destination = '0.0.0.0/0', address = '10.0.0.5', protocol = 'udp', destination_port = 53", 3),
-        ("destination = 'interface', address = '10.0.0.5'", 3),
-        ("destination = 'any', address = '10.0.0.5'", 6),
-        ("destination = ['192.0.2.1', 'any'], address = '10.0.0.5'", 6),
-        ("destination = '192.0.2.1', address = 'keep'", 6),
-        ("destination = '192.0.2.1', address = '10.0.0.5', source = 'any'", 6),
-        ("destination = '192.0.2.1', address = '10.0.0.5', protocol = ['udp']", 6),
-        ("destination = '192.0.2.1', address = '10.0.0.5', protocol = 'udp', destination_port = [53]", 6),
-    ] {
-        let report = check(&format!("destination_nat = [{{ name = 'n', {keys} }}]\n"), "p");
-        let key = report.parsed_policy.expect(keys).key_needing_newest_format;
-        assert_eq!(key.map(|key| key.min_cluster_format), Some(format), "{keys}");
-    }
 }
 
 /// Fails if incompatible IPv6 prefixes are accepted, or if one inside prefix cannot be mapped to the prefixes

@@ -48,13 +48,12 @@ fn diagnostics(text: &str) -> String {
 }
 
 #[test]
-fn entry_has_defaults_and_needs_format_12() {
+fn entry_has_defaults() {
     let report = check(&format!("{SITE}{}", permit_all()), "policy.toml");
     assert_eq!(format_diagnostics(&report), "");
     let file = report.parsed_policy.unwrap();
     assert_eq!(file.nat64[0].prefix.to_string(), "64:ff9b::/96");
     assert_eq!(file.nat64[0].source_nat.address, tidegate_rules::SourceNatAddress::Group);
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 12);
 }
 
 #[test]
@@ -274,7 +273,6 @@ fn advertise_dns_needs_router_advertisements() {
         format!("{:?}", file.groups[0].advertised_resolvers),
         r#"[("inside", 2001:db8:1::1), ("inside", fe80::1)]"#
     );
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 12);
     for (keys, expected) in [
         ("advertise_dns = { inside = '2001:db8:1::1' }", "sends no router advertisements"),
         ("advertise = true\nadvertise_dns = { outside = '2001:db8:1::1' }", "sends no router advertisements"),

@@ -132,9 +132,6 @@ fn only_icmp_query_types_are_accepted() {
         let parsed = parse_policy(&text(protocol, &format!("icmp_type = {kind}")));
         let found = parsed.as_ref().map(|file| file.applications[0].terms[0].destination_ports);
         assert_eq!(found, port.map(|port| PortRange { first: port, last: port }), "{protocol} {kind}");
-        assert!(parsed.is_none_or(|file| {
-            file.key_needing_newest_format.is_some_and(|key| key.min_cluster_format == 2)
-        }));
     }
     assert!(parse_policy(&text("icmp", "icmp_code = 0")).is_none());
 }
@@ -195,11 +192,8 @@ fn j8_mss_range_is_enforced() {
     let all_tcp = |f: &PolicyFile| f.mss.all_tcp.map_or(0, u32::from);
     assert_range(|v| format!("[mss]\nall_tcp = {v}\n"), 64, 65_535, all_tcp);
     assert_eq!(parse_policy("[mss]").unwrap().mss.all_tcp, None);
-    let format = |value: &str| {
-        let file = parse_policy(&format!("[mss]\nall_tcp = {value}"))?;
-        Some((file.mss.fits_mtu, file.key_needing_newest_format.map(|key| key.min_cluster_format)))
-    };
-    assert_eq!(["'mtu'", "1400", "'1400'"].map(format), [Some((true, Some(12))), Some((false, None)), None]);
+    let fits_mtu = |value: &str| Some(parse_policy(&format!("[mss]\nall_tcp = {value}"))?.mss.fits_mtu);
+    assert_eq!(["'mtu'", "1400", "'1400'"].map(fits_mtu), [Some(true), Some(false), None]);
 }
 
 /// Fails if a bound is off by one, or if an unset default does not leave the protocol timeout in effect.
@@ -307,19 +301,4 @@ fn j1_rule_ranges_and_defaults() {
         (set.session_ttl, set.is_logging_enabled, set.enabled),
         (Some(ConfiguredIdleTimeout::Never), true, false)
     );
-}
-
-/// Fails if a cluster could accept a policy that one of its older members rejects.
-#[test]
-fn key_requiring_newer_format_is_recorded() {
-    let entry = "[[session_ttl.port]]\nid = 1\ntimeout = 9\n";
-    let newest = |text: &str| parse_policy(text).unwrap().key_needing_newest_format;
-    assert_eq!(newest(entry), None);
-    let key = newest(&format!("{entry}description = \"telephones\"\n")).unwrap();
-    assert_eq!(
-        (key.min_cluster_format, key.line, key.name.as_str()),
-        (1, 4, "`description` in [[session_ttl.port]]")
-    );
-    let key = newest("[[application]]\nname = \"x\"\nprotocol = \"tcp\"\nalg = \"ignore\"\n").unwrap();
-    assert_eq!((key.min_cluster_format, key.line, key.name.as_str()), (1, 4, "`alg` in application `x`"));
 }

@@ -84,16 +84,6 @@ fn inactive_rule_is_skipped() {
     assert_eq!(matched_rule_at(&text, None), "contractor", "while the time is unknown");
 }
 
-#[test]
-fn timed_rules_need_format_12() {
-    for text in
-        [scheduled("UTC", OFFICE), ZONES.to_owned() + &rule("r", "deny", "expires = '2027-03-15T18:00Z'")]
-    {
-        let file = check(&text, "p").parsed_policy.unwrap();
-        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 12);
-    }
-}
-
 /// Stored policies may use these names, so no update of the zone database may drop them.
 #[test]
 fn old_zone_names_stay_valid() {

@@ -11,19 +11,17 @@ targets = ["2001:db8::1", "198.51.100.1"]
 "#;
 
 #[test]
-fn each_family_gets_its_targets_at_format_8() {
+fn each_family_gets_its_targets() {
     let file = check(UPLINK, "p").parsed_policy.unwrap();
     let uplinks: Vec<_> = file.uplinks.iter().map(|it| format!("{} {:?}", it.gateway, it.targets)).collect();
     assert_eq!(uplinks, ["192.0.2.254 [198.51.100.1]", "fe80::1 [2001:db8::1]"]);
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 8);
     assert_eq!(file.network_references.interfaces[0].interface_name, "wan1");
 }
 
 #[test]
-fn table_serves_both_families_at_format_11() {
+fn table_serves_both_families() {
     let file = check(&format!("{UPLINK}table = 100"), "p").parsed_policy.unwrap();
     assert_eq!(file.uplinks.iter().map(|it| it.table).collect::<Vec<_>>(), [Some(100); 2]);
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 11);
 }
 
 #[test]

@@ -19,12 +19,11 @@ fn redirect_all_ports(name: &str, to: &str) -> String {
 }
 
 #[test]
-fn each_address_gets_each_port_at_format_9() {
+fn each_address_gets_each_port() {
     let file = check(&format!("{SERVICE}port = 5353"), "p").parsed_policy.unwrap();
     let ports: Vec<_> =
         file.virtual_services.iter().map(|(at, it)| (at.protocol, at.port, it.local_port)).collect();
     assert_eq!(ports, [(6, 53, 5353), (17, 53, 5353)].repeat(2));
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 9);
 }
 
 #[test]
@@ -72,27 +71,18 @@ fn service_takes_precedence_over_a_redirect() {
 }
 
 #[test]
-fn only_a_redirect_that_covers_the_service_needs_format_13() {
+fn only_a_redirect_that_covers_the_service_needs_the_new_format() {
     let redirect = redirect_all_ports("b", "10.2.0.1");
-    for (nat, format) in [
-        (redirect.clone(), 13),
-        (redirect_all_ports("a", "keep") + "source = '10.2.0.1'\n" + &redirect, 13),
-        (forward_all_ports("a", "keep") + &redirect, 9),
-        (redirect_all_ports("a", "keep") + &forward_all_ports("b", "10.2.0.1"), 9),
-        (redirect + "destination_port = 123\n", 9),
+    for (nat, is_new) in [
+        (redirect.clone(), true),
+        (redirect_all_ports("a", "keep") + "source = '10.2.0.1'\n" + &redirect, true),
+        (forward_all_ports("a", "keep") + &redirect, false),
+        (redirect_all_ports("a", "keep") + &forward_all_ports("b", "10.2.0.1"), false),
+        (redirect + "destination_port = 123\n", false),
     ] {
         let file = check(&[SERVICE, &nat].concat(), "p").parsed_policy.unwrap();
-        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, format, "{nat}");
-    }
-}
-
-#[test]
-fn only_the_built_in_dhcp_server_needs_format_9() {
-    let own = "[[application]]\nname = 'dhcp-server'\nprotocol = 'udp'\ndestination_port = 67";
-    for (application, format) in [("", 9), (own, 4)] {
-        let file = check(&format!("[[zone]]\nname = 'lan'\nservices = ['dhcp-server']\n{application}"), "p")
-            .parsed_policy;
-        assert_eq!(file.unwrap().key_needing_newest_format.unwrap().min_cluster_format, format);
+        let format = file.key_needing_newest_format.map(|key| key.min_cluster_format);
+        assert_eq!(format, is_new.then_some(crate::keys::NEW_KEYS_FORMAT), "{nat}");
     }
 }
 

@@ -32,7 +32,7 @@ fn policy_with_preshared_key(value: &str) -> String {
     )
 }
 
-/// Fails if a setting is parsed but has no effect, or could be sent to older members.
+/// Fails if a setting is parsed but has no effect.
 #[test]
 fn peers_inherit_defaults_unless_overridden() {
     let overrides = format!(
@@ -56,7 +56,6 @@ fn peers_inherit_defaults_unless_overridden() {
     assert_eq!((&*site.zone, site.mtu, site.keepalive_s), ("branch", 1420, 25));
     assert_eq!(site.endpoint, Some(WireGuardEndpoint::Name("b.example".into(), 51_820)));
     assert_eq!(site.preshared_key, PresharedKey::Known(SecretKey(*b"secret-secret-secret-secret-secr")));
-    assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, 6);
     let prefix_lines: Vec<_> = file
         .network_references
         .wireguard_prefixes

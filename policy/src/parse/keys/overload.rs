@@ -9,23 +9,23 @@ crate::table_keys! {
     pub(crate) const AGING_KEYS {
         /// Aggressive ageing starts when [table occupancy](../operating/monitoring.md#table-occupancy) rises
         /// above this percentage. 100 disables aggressive ageing.
-        "high_watermark": Integer(0, 100), Literal("100"), format 1;
+        "high_watermark": Integer(0, 100), Literal("100");
         /// Aggressive ageing stops when occupancy falls below this percentage. If `high_watermark` is below
         /// 100, you must set `low_watermark` to a value between 1 and `high_watermark`.
-        "low_watermark": Integer(0, 100), Literal("100"), format 1;
+        "low_watermark": Integer(0, 100), Literal("100");
         /// Aggressive ageing shortens idle timeouts by this many seconds. No timeout is shortened to less
         /// than 3 seconds.
-        "early_ageout": Integer(1, 65_535), Literal("20"), format 1;
+        "early_ageout": Integer(1, 65_535), Literal("20");
         /// Minimum duration of aggressive ageing, in seconds. If aggressive ageing restarts within a minute
         /// of stopping, the minimum duration doubles each time, up to 5 minutes, to damp flapping.
-        "dwell": Integer(0, 60), Literal("2"), format 1;
+        "dwell": Integer(0, 60), Literal("2");
         /// Overrides `early_ageout` for up to 16 applications or protocols.
-        "early": List(&Table(&EARLY_AGEOUT_ENTRY_KEYS)), Optional, format 1;
+        "early": List(&Table(&EARLY_AGEOUT_ENTRY_KEYS)), Optional;
         /// During aggressive ageing, a new flow that finds no room [displaces an established
         /// session](../operating/full-tables.md#idle-sessions) that has been idle for this time, or for this
         /// share of its timeout. A plain number means seconds.
         "displace_idle": AnyOf(&[Integer(1, 65_535), Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#)]),
-            Implied("off"), format 11;
+            Implied("off");
     }
 
     /// Each entry in the `early` list needs a `cutoff`. It also needs exactly one key that selects sessions:
@@ -35,14 +35,14 @@ crate::table_keys! {
     /// over `defaults`.
     pub(crate) const EARLY_AGEOUT_ENTRY_KEYS {
         /// Selects the sessions of this application.
-        "application": Text("application name"), Optional, format 1;
+        "application": Text("application name"), Optional;
         /// Selects the sessions of this protocol.
-        "protocol": PROTOCOL, Optional, format 1;
+        "protocol": PROTOCOL, Optional;
         /// Must be `true`. Selects all sessions whose idle timeout comes from `[timeouts]`, not from an
         /// application, a rule or `[session_ttl]`.
-        "defaults": Boolean, Optional, format 1;
+        "defaults": Boolean, Optional;
         /// How much to subtract from the session's idle timeout, either in seconds or as a percentage.
-        "cutoff": Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#), Required, format 1;
+        "cutoff": Text(r#"`"1s"` to `"65535s"`, or `"1%"` to `"100%"`"#), Required;
     }
 
     /// `[limits]` [protects the session table](../operating/full-tables.md) as a whole.
@@ -53,18 +53,18 @@ crate::table_keys! {
     pub(crate) const LIMITS_KEYS {
         /// Percentage of the session table to keep in reserve. The reserve is for sessions replicated from
         /// other nodes, and for sessions of rules with `critical = true`.
-        "reserve_percent": Integer(0, 50), Implied("2 in a cluster, 0 on a standalone node"), format 1;
+        "reserve_percent": Integer(0, 50), Implied("2 in a cluster, 0 on a standalone node");
         /// Maximum number of sessions per source address and ingress zone. An IPv6 /64 counts as one source,
         /// and reset connections do not count. 0 means no limit. This limit applies in addition to [named
         /// limits](#limit), which are the better choice.
-        "sessions_per_source": Integer(0, 50_000_000), Literal("0"), format 1;
+        "sessions_per_source": Integer(0, 50_000_000), Literal("0");
         /// Maximum percentage of the session table that incomplete TCP handshakes may occupy, including those
         /// that the server has refused. At the limit, a new handshake displaces the oldest one. 0 means no
         /// limit.
-        "half_open_percent": Integer(0, 100), Literal("0"), format 1;
+        "half_open_percent": Integer(0, 100), Literal("0");
         /// If `true`, the hosts that have the most sessions or NAT ports are [refused
         /// first](../operating/full-tables.md#default-protection) when these run out.
-        "fair_share": Boolean, Literal("true"), format 7;
+        "fair_share": Boolean, Literal("true");
     }
 
     /// A named limit restricts the new flows of the [zones](#zone) and [rules](#rule) that refer to it with
@@ -79,26 +79,26 @@ crate::table_keys! {
     /// - `tidegate policy check` warns about a limit that is unused or limits nothing.
     pub(crate) const NAMED_LIMIT_KEYS {
         /// Name of the limit. The name `none` is reserved.
-        "name": Text("name"), Required, format 7;
+        "name": Text("name"), Required;
         /// Comment on the limit.
-        "description": Text("text"), Optional, format 7;
+        "description": Text("text"), Optional;
         /// Maximum number of sessions from one source. 0 means no limit.
-        "sessions_per_source": Integer(0, 50_000_000), Literal("0"), format 7;
+        "sessions_per_source": Integer(0, 50_000_000), Literal("0");
         /// Maximum number of sessions to one destination address. At the limit, a new flow displaces the
         /// oldest unfinished TCP handshake. 0 means no limit.
-        "sessions_per_destination": Integer(0, 50_000_000), Literal("0"), format 7;
+        "sessions_per_destination": Integer(0, 50_000_000), Literal("0");
         /// Maximum number of new sessions from one source per second or per minute.
-        "new_per_source": Text(r#"`"N/s"` or `"N/m"`, with N in 1..100000"#), Implied("no limit"), format 7;
+        "new_per_source": Text(r#"`"N/s"` or `"N/m"`, with N in 1..100000"#), Implied("no limit");
         /// Number of sessions that a source may open at once after a pause. Requires `new_per_source`.
-        "burst": Integer(1, 1_000_000), Implied("N"), format 7;
+        "burst": Integer(1, 1_000_000), Implied("N");
         /// IPv6 addresses in the same prefix of this length count as one source for `sessions_per_source` and
         /// `new_per_source`.
-        "ipv6_prefix": Integer(32, 128), Literal("128"), format 7;
+        "ipv6_prefix": Integer(32, 128), Literal("128");
         /// Number of incomplete TCP handshakes to one destination address at which SYNs from unverified
         /// sources are [challenged](../operating/full-tables.md#syn-flood-protection). 0 disables the
         /// challenge.
-        "syn_flood": Integer(0, 50_000_000), Literal("0"), format 7;
+        "syn_flood": Integer(0, 50_000_000), Literal("0");
         /// If `true`, flows over the limit are reported, but are neither refused nor challenged.
-        "log_only": Boolean, Literal("false"), format 7;
+        "log_only": Boolean, Literal("false");
     }
 }

@@ -19,23 +19,23 @@ crate::table_keys! {
         /// Required, except in the zone `tunnel` and in the zones of WireGuard peers. VPN peers and clients
         /// reach no service unless it is listed.
         "services": List(&AnyOf(&[Text("service name"), Table(&SERVICE_KEYS)])),
-            Implied("`[]` where the key is not required"), format 4;
+            Implied("`[]` where the key is not required");
         /// Limit for the flows that come from this zone, unless their rule sets `limit`.
-        "limit": Text(r#"name of a `[[limit]]`, or `"none"`"#), Literal(r#""none""#), format 7;
+        "limit": Text(r#"name of a `[[limit]]`, or `"none"`"#), Literal(r#""none""#);
         /// The [check of source addresses](../operating/full-tables.md#reverse-path-check) for new transit flows from
         /// this zone. With `true`, the route back to the source must have a next hop in this zone. `false` turns the
         /// default check off.
-        "reverse_path": Boolean, Implied("drops the firewall's own addresses, and those of other zones' inside networks"), format 7;
+        "reverse_path": Boolean, Implied("drops the firewall's own addresses, and those of other zones' inside networks");
     }
 
     /// An entry of `services` is a service name, or a table that also restricts the clients.
     pub(crate) const SERVICE_KEYS {
         /// An [application](#application), `any`, `metrics` (the port of `metrics.listen`), `cluster` (the
         /// UDP ports for other members), `traceroute` (UDP 33434 to 33534), `bfd` (UDP 3784, 3785 and 4784),
-        /// `dhcp-server` (UDP 67, from format 9), or the IP protocol `ospf`, `pim` or `vrrp`.
-        "service": Text("service name"), Required, format 4;
+        /// `dhcp-server` (UDP 67), or the IP protocol `ospf`, `pim` or `vrrp`.
+        "service": Text("service name"), Required;
         /// Clients that may use the service.
-        "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Required, format 4;
+        "source": Texts(r#"address sets, prefixes, addresses or `"any"`"#), Required;
     }
 
     /// An address set is a named list of prefixes. A policy can have up to 65535 address sets. The whole
@@ -54,15 +54,15 @@ crate::table_keys! {
     /// policy can have up to 256 address lists.
     pub(crate) const ADDRESS_LIST_KEYS {
         /// Name of the address list. It must differ from the names of all address sets.
-        "name": Text("name"), Required, format 6;
+        "name": Text("name"), Required;
         /// Comment on the address list.
-        "description": Text("text"), Optional, format 6;
+        "description": Text("text"), Optional;
         /// DNS servers that resolve the host names in the list.
         "dns": Texts("up to 3 servers, each an IP address or `ADDRESS:PORT`"),
-            Implied("the servers in `/etc/resolv.conf`"), format 6;
+            Implied("the servers in `/etc/resolv.conf`");
         /// Report the list as [outdated](../operating/feeds.md#notice-a-feed-that-has-stopped) if no
         /// `list replace` has succeeded for this many seconds. The list keeps its entries.
-        "max_age_s": Integer(1, 31_622_400), Optional, format 9;
+        "max_age_s": Integer(1, 31_622_400), Optional;
     }
 
     /// An application is a named combination of protocols and ports that rules can match. A policy can define
@@ -81,15 +81,15 @@ crate::table_keys! {
         "destination_port": OneOrList(&PORT_RANGE), Implied("all ports");
         /// ICMP query type to match. Valid only for `icmp` and `icmpv6`.
         "icmp_type": AnyOf(&[Text("[type name](#icmp-types)"), Integer(0, 255)]),
-            Implied("all query types"), format 2;
+            Implied("all query types");
         /// ICMP code to match, together with `icmp_type`. Only 0 is accepted, because rules match only ICMP
         /// queries, and all queries have code 0.
-        "icmp_code": Integer(0, 0), Optional, format 2;
+        "icmp_code": Integer(0, 0), Optional;
         /// [Idle timeout](#which-idle-timeout-a-session-gets) of the application's sessions, in seconds.
         "inactivity_timeout": AnyOf(&[Integer(1, TIMEOUT_S_MAX), Keywords(&["never"])]), Optional;
         /// Controls the [FTP application layer gateway (ALG)](session-behaviour.md). With `"ftp"`, the ALG
         /// inspects every connection of this application. `"ignore"` disables the ALG for this application.
-        "alg": Keywords(&["ftp", "ignore"]), Implied("inspect TCP port 21 only"), format 1;
+        "alg": Keywords(&["ftp", "ignore"]), Implied("inspect TCP port 21 only");
         "term": List(&Table(&TERM_KEYS)), Optional;
     }
 
@@ -105,28 +105,28 @@ crate::table_keys! {
         "destination_port": OneOrList(&PORT_RANGE), Implied("all ports");
         /// ICMP query type to match.
         "icmp_type": AnyOf(&[Text("[type name](#icmp-types)"), Integer(0, 255)]),
-            Implied("all query types"), format 2;
+            Implied("all query types");
         /// ICMP code to match.
-        "icmp_code": Integer(0, 0), Optional, format 2;
+        "icmp_code": Integer(0, 0), Optional;
     }
 
     /// A [schedule](../operating/schedules.md) is a named set of times at which rules are active. It needs `weekly`,
     /// `start` or `end`. A policy can have up to 1024 schedules.
     pub(crate) const SCHEDULE_KEYS {
         /// Name of the schedule.
-        "name": Text("name"), Required, format 12;
+        "name": Text("name"), Required;
         /// Comment on the schedule.
-        "description": Text("text"), Optional, format 12;
+        "description": Text("text"), Optional;
         /// The time zone of all the schedule's times.
-        "time_zone": Text(r#"name such as `"Europe/Berlin"` or `"UTC"`"#), Required, format 12;
+        "time_zone": Text(r#"name such as `"Europe/Berlin"` or `"UTC"`"#), Required;
         /// The windows in each week. Days are `mon` to `sun` or their full names, in any letter case. They can form
         /// lists and ranges, such as `mon,wed` and `fri-mon`. Times may have seconds. The end is exclusive, and may be
         /// `24:00`. A window that ends before it starts, such as `sat 22:00-02:00`, continues into the next day.
-        "weekly": Texts(r#"up to 256 windows such as `"mon-fri 08:00-18:00"`"#), Implied("all week"), format 12;
+        "weekly": Texts(r#"up to 256 windows such as `"mon-fri 08:00-18:00"`"#), Implied("all week");
         /// The schedule is closed before this time.
-        "start": Text(r#"local time such as `"2027-03-01 00:00"`"#), Optional, format 12;
+        "start": Text(r#"local time such as `"2027-03-01 00:00"`"#), Optional;
         /// The schedule is closed from this time on.
-        "end": Text(r#"local time such as `"2027-04-01 00:00"`"#), Optional, format 12;
+        "end": Text(r#"local time such as `"2027-04-01 00:00"`"#), Optional;
     }
 
     /// Rules decide which flows may pass through the firewall. Rules are evaluated in file order, and the
@@ -177,7 +177,7 @@ crate::table_keys! {
         /// rule would readmit in reverse is reset. It can still continue if both hosts miss or ignore the resets, or
         /// if its session was lost in another way, such as a timeout. Keep the rule narrow, and use
         /// `tidegate block` to cut off a host.
-        "tcp_checks": Boolean, Literal("true"), format 8;
+        "tcp_checks": Boolean, Literal("true");
         /// If `true`, the rule's sessions are replicated to the other nodes. If `false`, they are not.
         "sync": Boolean, Implied("follows `replication.protocols`");
         /// How many peers must acknowledge a new session of this rule before the node forwards its first
@@ -185,22 +185,22 @@ crate::table_keys! {
         "setup_ack": Keywords(&["none", "one", "all"]), Implied("follows `replication.setup_ack`");
         /// If `true`, the rule's sessions may use the [reserved part of the session table](#limits), so they
         /// can still start when a nearly full table refuses other sessions.
-        "critical": Boolean, Literal("false"), format 1;
+        "critical": Boolean, Literal("false");
         /// Limit for the rule's flows, which replaces the zone's limit. `"none"` exempts the flows from named
         /// limits, but not from fair share or other settings in [`[limits]`](#limits).
         "limit": Text(r#"name of a `[[limit]]`, or `"none"`"#),
-            Implied("the limit of the ingress zone"), format 7;
+            Implied("the limit of the ingress zone");
         /// If `true`, the rule matches only flows that were sent to a public address and translated by
         /// [NAT](../operating/nat.md). The rule does not match if the client connects directly to the
         /// server's real address.
-        "translated": Boolean, Literal("false"), format 6;
+        "translated": Boolean, Literal("false");
         /// The rule is active only while one of these [schedules](#schedule) is open. At other times, it is skipped.
-        "schedule": Texts("up to 64 schedule names"), Implied("always active"), format 12;
+        "schedule": Texts("up to 64 schedule names"), Implied("always active");
         /// The rule is skipped from this time on.
-        "expires": Text(r#"time with an offset, such as `"2027-03-15T18:00:00+01:00"`"#), Optional, format 12;
+        "expires": Text(r#"time with an offset, such as `"2027-03-15T18:00:00+01:00"`"#), Optional;
         /// The rule's sessions that [continue](../operating/schedules.md#running-connections) when its schedule closes
         /// or it expires.
-        "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""none""#), format 12;
+        "keep_sessions": Keywords(&["all", "tcp", "none"]), Literal(r#""none""#);
         /// If `false`, the rule is disabled and matches no traffic.
         "enabled": Boolean, Literal("true");
     }

@@ -51,18 +51,18 @@ crate::table_keys! {
         "rst_sequence_check": Boolean, Literal("false");
         /// If `true`, only a SYN can start a TCP session from a VPN tunnel of the [gateway](#gateway). For
         /// packets from these tunnels, this key replaces `syn_check`.
-        "syn_check_in_tunnel": Boolean, Literal("true"), format 1;
+        "syn_check_in_tunnel": Boolean, Literal("true");
     }
 
     /// `[mss]` clamps the TCP maximum segment size (MSS). Tidegate can lower the MSS in a packet, but never
     /// raises it.
     pub(crate) const MSS_KEYS (unsupported_keys: &["gre_in", "gre_out"]) {
         /// Maximum MSS in every SYN and SYN-ACK, in bytes. `"mtu"` fits the MSS to the
-        /// [MTU of the flow's routes](../operating/interfaces.md#narrow-links), and needs cluster format 12.
+        /// [MTU of the flow's routes](../operating/interfaces.md#narrow-links).
         "all_tcp": AnyOf(&[Integer(64, 65_535), Keywords(&["mtu"])]), Implied("no clamping");
         /// Maximum MSS for connections through a VPN tunnel of the [gateway](#gateway), overriding a number in `all_tcp`.
         /// Whatever the value, the MSS is also clamped to fit the tunnel MTU.
-        "tunnel": Integer(64, 65_535), Implied("the value of `all_tcp`"), format 1;
+        "tunnel": Integer(64, 65_535), Implied("the value of `all_tcp`");
     }
 
     /// `[session_ttl]` sets a default idle timeout for TCP and SCTP. `[session_ttl]` can also set idle
@@ -89,7 +89,7 @@ crate::table_keys! {
         /// Unique number of the entry.
         "id": Integer(0, 65_535), Required;
         /// Comment on the entry.
-        "description": Text("text"), Optional, format 1;
+        "description": Text("text"), Optional;
         /// IP protocol to match. 0 matches every protocol.
         "protocol": PROTOCOL, Literal("0");
         /// First and last destination port to match. Set both keys or neither.
