@@ -88,6 +88,12 @@ pub enum PortError {
         /// The kernel's id of the program.
         id: u32,
     },
+    /// A release before 0.7.0 has left its program in generic mode, where it stays until a reboot.
+    #[error(
+        "an old release of Tidegate has left its XDP program on {name} in generic mode. Remove the program with \
+         `ip link set dev {name} xdpgeneric off`"
+    )]
+    LeftoverGenericProgram { name: String },
     /// The XDP program could not be loaded.
     #[error("cannot load the XDP program: {reason}{advice}", advice = capability_advice(*permission_denied))]
     LoadFailed {

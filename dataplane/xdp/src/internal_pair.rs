@@ -8,7 +8,7 @@ use crate::port::{InterfaceInfo, PortSelector};
 use crate::{ethtool, netlink};
 use std::io;
 
-/// Name prefixes of the outer and the inner end. Release 0.6.0 knows them, and can remove a leftover pair.
+/// Name prefixes of the outer and the inner end. They also identify a pair that an earlier run left.
 const NAME_PREFIXES: [&str; 2] = ["tgcut", "tgrcv"];
 /// The largest MTU of a veth interface with a single-buffer XDP program, rounded down.
 pub(crate) const SINGLE_BUFFER_MTU: u32 = 3_498;

@@ -24,20 +24,13 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 /// The mode in which an XDP program is attached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum XdpMode {
-    /// Native XDP, which runs in the driver and is fast (`XDP_FLAGS_DRV_MODE`).
+    /// Native XDP, which runs in the driver and is fast.
     Driver,
-    /// Generic XDP, in which releases before 0.7.0 may have left a program (`XDP_FLAGS_SKB_MODE`).
+    /// Generic XDP, which Tidegate does not use.
     Generic,
 }
 
-impl XdpMode {
-    fn flags(self) -> u32 {
-        match self {
-            XdpMode::Driver => 1 << 2,
-            XdpMode::Generic => 1 << 1,
-        }
-    }
-}
+const XDP_FLAGS_DRV_MODE: u32 = 1 << 2;
 
 /// An attached XDP program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,17 +171,13 @@ pub(crate) fn list_addresses() -> io::Result<Vec<(u32, IpAddr)>> {
         .collect())
 }
 
-/// Attaches a program, replacing any program in the same mode. If `program` is `None`, detaches the program
-/// in that mode.
-pub(crate) fn set_xdp_program(
-    ifindex: u32,
-    program: Option<BorrowedFd<'_>>,
-    mode: XdpMode,
-) -> Result<(), NetlinkError> {
+/// Attaches a program in native mode, and atomically replaces any native program. If `program` is `None`,
+/// detaches the native program.
+pub(crate) fn set_xdp_program(ifindex: u32, program: Option<BorrowedFd<'_>>) -> Result<(), NetlinkError> {
     let mut message = LinkMessage::default();
     message.header.index = ifindex;
     let fd = program.map_or(-1, |fd| fd.as_raw_fd());
-    message.attributes.push(LinkAttribute::Xdp(vec![LinkXdp::Fd(fd), LinkXdp::Flags(mode.flags())]));
+    message.attributes.push(LinkAttribute::Xdp(vec![LinkXdp::Fd(fd), LinkXdp::Flags(XDP_FLAGS_DRV_MODE)]));
     send_request_with_ext_ack(Message::SetLink(message), NLM_F_ACK).map(drop)
 }
 

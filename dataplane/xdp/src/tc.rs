@@ -16,7 +16,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::LazyLock;
 
-/// Release 0.6.0 used this name too, so each release removes the other's filter when it attaches its own.
+/// This name also identifies a filter that an earlier run left.
 const FILTER_NAME: &[u8] = b"tidegate_cut\0";
 const PROGRAM_NAME_PREFIX: &[u8] = b"tidegate_";
 /// Other software replaces the filter with handle 1 without looking at it.

@@ -307,10 +307,10 @@ fn port_opened_while_down_works_when_up() {
     assert_no_busy_loop("on a deleted device");
 }
 
-// Fails if a leftover program in generic mode keeps the veth in that mode or blocks native mode. The kernel
+// Fails if the error for a leftover program in generic mode names no command that lets the port open. The kernel
 // does not allow both modes at once.
 #[root_test]
-fn native_mode_replaces_leftover_generic_program() {
+fn leftover_generic_program_is_reported() {
     let lab = VethLab::new(1);
     let object = concat!(env!("OUT_DIR"), "/tidegate.bpf.o");
     let (ok, out) =
@@ -318,11 +318,19 @@ fn native_mode_replaces_leftover_generic_program() {
     assert!(ok, "{out}");
     let leftover_program = attached_program(&lab, "p0");
     assert!(leftover_program.contains("name tidegate_xdp"), "{leftover_program}");
-    let ports = lab.start(1);
+    let ports = lab.start_without_ports(1);
+    let manager = Arc::clone(&ports);
+    let opened = run_in_netns(&lab.node_netns, move || manager.open(&VethLab::port_spec(OUTSIDE_PORT)));
+    let error = opened.unwrap_err().to_string();
+    let command = "ip link set dev p0 xdpgeneric off";
+    assert!(error.contains(command), "{error}");
+    assert_eq!(attached_program(&lab, "p0"), leftover_program, "it still drops transit traffic");
+
+    assert!(run_shell(&lab.node_netns, command).0);
+    lab.open(&ports, OUTSIDE_PORT);
+    lab.open(&ports, INSIDE_PORT);
     start_servers(&lab);
     assert!(udp_echo_succeeds(&lab, "10.77.2.2", 5));
-    assert!(attached_program(&lab, "p0") != leftover_program, "replaced");
-    assert!(!run_shell(&lab.node_netns, "ip -d link show dev p0").1.contains("xdpgeneric"));
     let is_attached = |port| {
         let ports = std::sync::Arc::clone(&ports);
         run_in_netns(&lab.node_netns, move || ports.is_program_attached(port))

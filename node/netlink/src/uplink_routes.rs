@@ -21,7 +21,6 @@ const SELECTED_METRIC: u32 = 74;
 /// The first metric of the uplinks' individual routes.
 const WORKING_METRIC: u32 = 7400;
 const FAILED_METRIC: u32 = 7500;
-/// Release 0.7.0 reads such a metric as failed.
 const RECOVERING_METRIC: u32 = 7600;
 /// The first of the tables that keep the node's own packets on the uplink of their source address.
 const FIRST_SOURCE_TABLE: u32 = 7410;

@@ -143,10 +143,10 @@ impl<P: PacketPipeline> PortManager<P> {
             table.mark_bond_tc(info, &state, reason);
             return Ok(false);
         }
-        // Remove what an earlier release left in generic mode. The kernel does not attach a program to a member
-        // of a bond that has one. Programs on the members are replaced in place, which keeps their links up.
+        // The kernel does not attach a program to a member of a bond that has one, so report the bond's program.
+        // Programs on the members are replaced in place, which keeps their links up.
         if program::has_generic_mode_program(info) {
-            program::detach_from_device(info)?;
+            program::find_own_program(info)?;
         }
         program::detach_from_vlan_interfaces(info)?;
         table.native_bonds.insert(info.ifindex, NativeBond::default());

@@ -227,8 +227,7 @@ impl<P: PacketPipeline> PortManager<P> {
         info: &InterfaceInfo,
         request: HookRequest,
     ) -> Result<(), PortError> {
-        // The kernel does not attach a program to the parent of an interface that has one. No open port is on
-        // these VLAN interfaces, so any program there was left by an earlier process.
+        // No open port is on these VLAN interfaces, so any program there was left by an earlier process.
         program::detach_from_vlan_interfaces(info)?;
         let mut program = self
             .lock_preloaded_programs()

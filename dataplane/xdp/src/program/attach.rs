@@ -10,7 +10,7 @@ use super::{XdpProgram, find_loaded_program, find_own_program, to_load_error};
 use crate::error::PortError;
 use crate::fastpath::FastPathMaps;
 use crate::frame_limits::FrameLimits;
-use crate::netlink::{self, AttachedProgram, NetlinkError, XdpMode};
+use crate::netlink::{self, NetlinkError};
 use crate::port::InterfaceInfo;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -23,14 +23,12 @@ impl XdpProgram {
         limits: FrameLimits,
         fastpath_maps: Option<&FastPathMaps>,
     ) -> Result<Option<TcModeReason>, PortError> {
-        let previous: Option<AttachedProgram> = find_own_program(device)?;
+        let previous_id: Option<u32> = find_own_program(device)?;
         self.prepare(device, device, limits)?;
-        self.replaced_program = previous.and_then(|a| Some((find_loaded_program(a.id)?.fd().ok()?, a.mode?)));
+        self.replaced_program = previous_id.and_then(|id| find_loaded_program(id)?.fd().ok());
         if let Err(refusal) =
             self.attach_native(device, vlan_tags::probe_vlan_tag_location(device), fastpath_maps)
         {
-            // The attempt has removed any generic program.
-            self.restore_replaced_program(device)?;
             return match mode::allows_tc_fallback(&refusal.error) {
                 true => Ok(Some(mode::explain_native_failure(device, &refusal))),
                 false => Err(attach_error(device, refusal)),
@@ -93,7 +91,7 @@ impl XdpProgram {
             .filter(|v| if v.has_fastpath { fastpath_maps.is_some() } else { v.reads_vlan_from_metadata })
         {
             let attached = self.load_variant(build, Some(device), fastpath_maps).and_then(|fd| {
-                attach_fd(device, fd.as_fd(), XdpMode::Driver)?;
+                attach_fd(device, fd.as_fd())?;
                 Ok(fd)
             });
             match attached {
@@ -119,7 +117,7 @@ impl XdpProgram {
                 }
             }
         }
-        attach_fd(device, self.selected_build_fd(), XdpMode::Driver)
+        attach_fd(device, self.selected_build_fd())
     }
 
     /// Commits to this program by releasing the XDP program that it replaced. After this,
@@ -131,8 +129,8 @@ impl XdpProgram {
     /// Restores the program that this one replaced, which may belong to another daemon. If there was none,
     /// this one stays attached and drops transit traffic.
     pub fn restore_replaced_program(&self, device: &InterfaceInfo) -> Result<(), PortError> {
-        let Some((fd, mode)) = &self.replaced_program else { return Ok(()) };
-        attach_fd(device, fd.as_fd(), *mode).map_err(|netlink_error| attach_error(device, netlink_error))
+        let Some(fd) = &self.replaced_program else { return Ok(()) };
+        attach_fd(device, fd.as_fd()).map_err(|netlink_error| attach_error(device, netlink_error))
     }
 
     /// Attaches the program again after somebody removed it. Its sockets are still bound. Fails if the
@@ -142,7 +140,7 @@ impl XdpProgram {
         if let Some(program) = &self.tc_program {
             return program.attach(device);
         }
-        attach_fd(device, self.selected_build_fd(), XdpMode::Driver)
+        attach_fd(device, self.selected_build_fd())
             .map_err(|netlink_error| attach_error(device, netlink_error))
     }
 
@@ -165,22 +163,16 @@ impl XdpProgram {
         };
         // Loading takes long enough for somebody to attach a foreign program meanwhile.
         find_own_program(device)?;
-        attach_fd(device, copy.as_fd(), XdpMode::Driver)
-            .map_err(|netlink_error| attach_error(device, netlink_error))?;
+        attach_fd(device, copy.as_fd()).map_err(|netlink_error| attach_error(device, netlink_error))?;
         self.spare_program_fd = self.program_variant_fd.replace(copy);
         self.attached_program_id = attached_program_id(device);
         Ok(())
     }
 }
 
-/// Attaches a program. A program in the same mode is replaced atomically. One in the other mode is removed
-/// first, because the kernel does not allow both. The caller has checked that an attached program is ours.
-fn attach_fd(device: &InterfaceInfo, program: BorrowedFd<'_>, mode: XdpMode) -> Result<(), NetlinkError> {
-    let current: Option<XdpMode> = netlink::get_link(device.ifindex)?.and_then(|link| link.xdp?.mode);
-    if let Some(other) = current.filter(|current| *current != mode) {
-        netlink::set_xdp_program(device.ifindex, None, other)?;
-    }
-    netlink::set_xdp_program(device.ifindex, Some(program), mode)
+/// Attaches a program in native mode. The caller has checked that any program that this replaces is ours.
+fn attach_fd(device: &InterfaceInfo, program: BorrowedFd<'_>) -> Result<(), NetlinkError> {
+    netlink::set_xdp_program(device.ifindex, Some(program))
 }
 
 pub(super) fn attached_program_id(device: &InterfaceInfo) -> Option<u32> {

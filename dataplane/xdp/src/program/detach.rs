@@ -2,7 +2,7 @@
 
 use super::find_own_program;
 use crate::error::PortError;
-use crate::netlink::{self, AttachedProgram, KernelInterface};
+use crate::netlink::{self, KernelInterface};
 use crate::port::InterfaceInfo;
 use crate::tc::TcHook;
 use crate::{bond, internal_pair};
@@ -41,14 +41,14 @@ pub(crate) fn detach_tc(device: &InterfaceInfo) -> Result<bool, PortError> {
 
 /// Removes the XDP program, and returns true if it was attached.
 pub(crate) fn detach_xdp(device: &InterfaceInfo) -> Result<bool, PortError> {
-    match find_own_program(device)? {
-        Some(AttachedProgram { mode: Some(mode), .. }) => {
-            netlink::set_xdp_program(device.ifindex, None, mode).map(|()| true).map_err(|error| {
-                PortError::DetachFailed { name: device.name.clone(), mtu: device.mtu, source: error.into() }
-            })
-        }
-        _ => Ok(false),
+    if find_own_program(device)?.is_none() {
+        return Ok(false);
     }
+    netlink::set_xdp_program(device.ifindex, None).map(|()| true).map_err(|error| PortError::DetachFailed {
+        name: device.name.clone(),
+        mtu: device.mtu,
+        source: error.into(),
+    })
 }
 
 /// Removes Tidegate's programs from all VLAN interfaces of `device`.

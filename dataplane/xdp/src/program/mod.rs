@@ -36,7 +36,7 @@ pub use virtual_macs::{VirtualMacEntries, VirtualMacEntry};
 
 use crate::error::PortError;
 use crate::internal_pair;
-use crate::netlink::{self, AttachedProgram, XdpMode};
+use crate::netlink::{self, XdpMode};
 use crate::port::InterfaceInfo;
 use crate::stats::ProgramStats;
 use crate::sys;
@@ -165,7 +165,7 @@ pub struct XdpProgram {
     /// True while the TC program `tidegate_host` follows the XDP program.
     has_host_program: bool,
     /// The program that this one replaced, kept for a rollback until `commit` is called.
-    replaced_program: Option<(ProgramFd, XdpMode)>,
+    replaced_program: Option<ProgramFd>,
 }
 
 impl XdpProgram {
@@ -349,23 +349,24 @@ pub fn interfaces_with_tidegate_program() -> Result<Vec<String>, PortError> {
     Ok(names)
 }
 
-/// Returns the attached program if it is Tidegate's, or `None` if there is no program. Fails if the program
-/// is another application's.
-pub(crate) fn find_own_program(device: &InterfaceInfo) -> Result<Option<AttachedProgram>, PortError> {
+/// Returns the ID of the attached program if it is Tidegate's, or `None` if there is no program. Fails if the
+/// program is another application's, or a leftover in generic mode.
+pub(crate) fn find_own_program(device: &InterfaceInfo) -> Result<Option<u32>, PortError> {
     let link = netlink::get_link(device.ifindex).map_err(|source| PortError::KernelRequestFailed {
         context: format!("cannot read the state of {}", device.name),
         source,
     })?;
     let Some(attached) = link.and_then(|l| l.xdp) else { return Ok(None) };
     let name = program_name(attached.id);
-    if name.as_deref() == Some(PROGRAM_NAME) && attached.mode.is_some() {
-        return Ok(Some(attached));
+    match attached.mode.filter(|_| name.as_deref() == Some(PROGRAM_NAME)) {
+        Some(XdpMode::Driver) => Ok(Some(attached.id)),
+        Some(XdpMode::Generic) => Err(PortError::LeftoverGenericProgram { name: device.name.clone() }),
+        None => Err(PortError::ForeignProgram {
+            name: device.name.clone(),
+            program: name.unwrap_or_else(|| "?".into()),
+            id: attached.id,
+        }),
     }
-    Err(PortError::ForeignProgram {
-        name: device.name.clone(),
-        program: name.unwrap_or_else(|| "?".into()),
-        id: attached.id,
-    })
 }
 
 fn program_name(id: u32) -> Option<String> {
