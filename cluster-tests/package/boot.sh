@@ -25,11 +25,7 @@ END
 closed=', services = []' ssh=', services = ["ssh"]' any=', services = ["any"]'
 
 prepare() {
-  # A package that has no boot unit may have left outdated rules.
-  install -d -m 700 /var/lib/tidegate
-  echo outdated >"$saved"
   dpkg --install "$1" >/dev/null
-  [ ! -e "$saved" ] || fail "installing kept rules from before a downgrade"
   cat >/etc/tidegate/node.toml <<'END'
 policy = "policy.toml"
 [[port]]

@@ -59,5 +59,5 @@ keep_settings() {
     if [ -e $SETTINGS ] && ! are_settings_ours; then
         return
     fi
-    { echo "$SETTINGS_MARK"; env | grep -E '^(COMPOSE_FILE|TIDEGATE_(GATEWAY_MODE|BUILD|IMAGE))='; } >$SETTINGS
+    { echo "$SETTINGS_MARK"; env | grep -E '^TIDEGATE_(GATEWAY_MODE|BUILD|IMAGE)='; } >$SETTINGS
 }

@@ -11,9 +11,7 @@ case $1 in
 client) route_via 198.18.1.1 ;;
 laptop) ip route del default ;;
 server)
-    # A policy that release 0.6.0 stored in the volumes has only group 1, so wait for group 2 to answer.
-    route_via 198.18.2.1
-    { until busybox arping -q -f -w 1 198.18.2.2; do sleep 0.1; done && route_via 198.18.2.2; } &
+    route_via 198.18.2.2
     mkdir -p /srv
     [ -e /srv/64MiB ] || head -c 67108864 /dev/urandom >/srv/64MiB
     echo "hello from the server" >/srv/index.html

@@ -74,7 +74,7 @@ run_tour() {
 deploy/base-images.sh debian:bookworm-slim
 deploy/compose/up.sh
 say "the cluster is running"
-diff <(compose config) <(env -u COMPOSE_FILE -u TIDEGATE_GATEWAY_MODE -u TIDEGATE_BUILD $COMPOSE config) ||
+diff <(compose config) <(env -u TIDEGATE_GATEWAY_MODE -u TIDEGATE_BUILD $COMPOSE config) ||
     fail "running Compose manually would recreate the containers: check .env"
 
 on fw-a tidegate status || fail "fw-a is not healthy; see the status above"
@@ -123,9 +123,4 @@ say "$active has rejoined the cluster"
 
 run_drill on fw-a tidegate drill run flood-and-kill --yes --probe client:9478 || fail "the drill did not pass"
 
-say "restarting with one group, as in the volumes of release 0.6.0"
-on -e EDITOR='sed -i -z s/..group...id.=.2[^[]*//' fw-a tidegate policy edit
-compose restart server
-wait_for "the client reaches the server" 'hello' on client curl -sS -m 2 http://server/
-on server ip route | grep 'default via 198.18.2.1 ' || fail "the server does not use group 1"
 say "compose test passed"

@@ -28,8 +28,7 @@ keep_settings
 base_image debian:bookworm-slim
 [ "$TIDEGATE_BUILD" = binary ] || base_image rust:1-slim-bookworm
 compose build fw-a
-# Compose 1 refuses to update the networks of an earlier release. `down` keeps the volumes.
-compose up -d || { COMPOSE_PROFILES=$ALL_PROFILES compose down && compose up -d; }
+compose up -d
 echo "waiting until the nodes have formed a cluster and are forwarding traffic"
 wait_for "three members are connected" ' ([3-9]) of \1 members connected' compose exec -T fw-a tidegate status
 wait_for "fw-a is healthy" 'state: *ok' compose exec -T fw-a tidegate status
