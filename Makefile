@@ -177,7 +177,7 @@ soak: build test-all test-browser ## run the long version of every test on the r
 
 vm-test vm-smoke-test bench-instructions: PACKAGES += debootstrap e2fsprogs kmod cpio xz-utils
 vm-smoke-test: setup-build build ## run a pair with each hook on the kernels of Debian 12, Debian 13 and the newest backport, under QEMU
-	$(SUDO) env TIDEGATE_PREVIOUS="$(TIDEGATE_PREVIOUS)" cluster-tests/vm/test.sh smoke
+	$(SUDO) cluster-tests/vm/test.sh smoke
 
 # A VM provides kernel features that the host may not have. Before Linux 6.3, an interface that has rejected redirected
 # frames stays excluded from the XDP fast path, so the test that re-enables such an interface is skipped.

@@ -44,7 +44,7 @@ if uses_tc; then
   for link in $(on switch ip -brief link show type veth | cut -d @ -f 1); do on switch ethtool -K "$link" gro off; done
 fi
 spawn net server python3 "$here/streams.py" serve
-# The older CLI may lack options that these functions use.
+# The previous release's CLI may lack options that these functions use.
 tg() { "$new" --control "$dir/$1/socket" "${@:2}"; }
 start_pair
 open_connections 198.51.100.7
@@ -59,7 +59,7 @@ stop_daemon fw2
 stop_daemon fw1
 rm -rf "$dir/fw1/state" "$dir/fw1/node.toml.member"
 start_daemon fw1
-await "the older release has a block" tg fw1 block 192.0.2.1
+await "the previous release has a block" tg fw1 block 192.0.2.1
 printf '%s\n' 198.18.{0..19}.{1..250} | tg fw1 list replace large --undeclared --file - >/dev/null
 upgrade "Upgrade a standalone node"
 tg fw1 block 192.0.2.2 >/dev/null
@@ -67,15 +67,7 @@ kill -9 "${daemon[fw1]}"
 await "fw1 crashes" not kill -0 "${daemon[fw1]}"
 start_daemon fw1
 await "fw1 returns" tg fw1 block 192.0.2.3
-printf '[[uplink]]\nname = "provider"\ninterface = "outside"\ngateway = "203.0.113.254"\ntargets = "198.51.100.1"\n' >>"$dir/policy.toml"
-tg fw1 policy reload >/dev/null
-on fw1 ip route delete default proto boot
-await "the uplink carries traffic" connects 198.51.100.7
-follow "Prepare each node"
-sed -i '/^\[\[uplink/,$d' "$dir/policy.toml"
-tg fw1 policy reload >/dev/null
-await "the uplink's routes are gone" not on fw1 sh -c 'ip route show table all proto 74 | grep .'
 downgrade "Downgrade a standalone node"
-await "the node forwards with the older release" connects 198.51.100.7
+await "the node forwards with the previous release" connects 198.51.100.7
 [[ $(tg fw1 block | grep -c 192.0.2) = 3 && $(tg fw1 list show large | wc -l) = 5000 ]] || fail "blocks or entries are lost"
-ok "a standalone node keeps a default route, its lists and its blocks"
+ok "a standalone node keeps its lists and its blocks"

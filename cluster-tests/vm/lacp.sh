@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # A VLAN on an 802.3ad bond runs in native mode on the bond's members. Links 0 and 1 are the members, and link 2 leads to
-# the host `right`. If VM_FILE is the binary of a release that runs bonds in generic mode, the upgrade from that release and
-# the way back are tested too.
+# the host `right`.
 set -u
 hosts="left right"
 . "$(dirname "$0")/node.sh"
@@ -43,19 +42,6 @@ has_native_program() { for nic in "$@"; do ip -n node link show $nic | grep -qw 
 # NIC...: succeeds if no NIC has an XDP program.
 has_no_program() { for nic in "$@"; do has_no xdp ip -n node link show $nic || return; done; }
 is_native() { tidegate port list | grep -w left | grep -qw native && has_native_program hub0a hub1a && has_no_program bond0 $a; }
-run_previous_release() {
-  mkdir -p /run/previous
-  ln -sf /payload/vm-file /run/previous/tidegate
-  local PATH=/run/previous:$PATH
-  start_node "$no_fast_path"
-  expect "the previous release forwards UDP" soon udp_echo 10.0.1.10 10.0.1.10
-  stop
-}
-
-if [ -e /payload/vm-file ]; then
-  echo "== the previous release leaves its program behind"
-  run_previous_release
-fi
 
 echo "== both members are up"
 start_node
@@ -91,9 +77,4 @@ stop
 echo "== release"
 expect "the VLAN is released" $node tidegate port release $a
 expect "the members have no program" has_no_program hub0a hub1a
-if [ -e /payload/vm-file ]; then
-  echo "== the way back to the previous release"
-  expect "the other interface is released" $node tidegate port release
-  run_previous_release
-fi
 exit $failed

@@ -11,7 +11,7 @@
 #              virtio NIC called hubNb. A model is virtio, virtio:QUEUES (multi-queue, with all offloads), igb, e1000e or
 #              vmxnet3. Device options of QEMU may follow a comma. The links reach nothing outside the machine.
 #   VM_CPUS    The number of CPUs (default: 2).
-#   VM_FILE    One more file to copy into /payload, as `vm-file` and, unless that is taken, under its own name.
+#   VM_FILE    One more file to copy into /payload.
 #   VM_RESULT  The file that receives the script's /payload/result.
 #   VM_COUNTS  If set, the machine has one CPU, and its clock advances by 1 ns for each instruction.
 #   VM_ACCEL   `kvm` or `tcg` (default: KVM if it works).
@@ -41,10 +41,7 @@ ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 mkdir "$run/payload"
 cp "${TIDEGATE_BIN:-$root/target/release/tidegate}" "$run/payload/tidegate"
 cp "$root/target/release/tidegate-lab" "$here"/*.{sh,py} "$run/payload/"
-if [ -n "${VM_FILE:-}" ]; then
-  cp "$VM_FILE" "$run/payload/vm-file"
-  [ -e "$run/payload/${VM_FILE##*/}" ] || ln "$run/payload/vm-file" "$run/payload/${VM_FILE##*/}"
-fi
+[ -z "${VM_FILE:-}" ] || cp "$VM_FILE" "$run/payload/"
 cp "$script" "$run/payload/"
 (cd "$root" && cp -r --parents {cluster-tests,deploy}/namespaces "$run/payload/")
 # The guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.

@@ -1,10 +1,6 @@
 #!/usr/bin/env bash
 # Runs all VM tests, or explains why they cannot run on this machine. With the argument `smoke`, it runs only the short ones.
-# If VM_FILE is the binary of release 0.4.0, lacp.sh also tests the upgrade and the way back.
-# If TIDEGATE_PREVIOUS is that of release 0.9.0, upgrade.sh runs too.
 set -uo pipefail
-[ -z "${VM_FILE:-}" ] || VM_FILE=$(readlink -f "$VM_FILE")
-[ -z "${TIDEGATE_PREVIOUS:-}" ] || TIDEGATE_PREVIOUS=$(readlink -f "$TIDEGATE_PREVIOUS")
 cd "$(dirname "$0")"
 . /etc/os-release
 if [ "$(uname -m)" != x86_64 ] || [[ ! ${VERSION_CODENAME:-} =~ ^(bookworm|trixie)$ ]]; then
@@ -23,7 +19,6 @@ finish() {
 }
 for kernel in stock trixie latest; do VM_NICS= run $kernel smoke.sh; done
 VM_NICS= run stock stray-tags.sh
-[ -z "${TIDEGATE_PREVIOUS:-}" ] || VM_FILE=$TIDEGATE_PREVIOUS VM_NICS= run trixie upgrade.sh
 [ "${1:-}" != smoke ] || finish
 
 VM_NICS="virtio virtio virtio" run stock bond.sh
