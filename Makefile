@@ -15,7 +15,7 @@ DEMO_PACKAGES := iproute2 iputils-ping nftables ethtool procps mount
 PYTHON_PACKAGES := python3 python3-venv
 LAB_PACKAGES := $(DEMO_PACKAGES) $(PYTHON_PACKAGES) iperf3 tcpdump curl openssl e2fsprogs wireguard-go wireguard-tools \
   zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack jq
-BENCH_PACKAGES := etcd-server conntrackd keepalived openvpn openvswitch-switch tayga
+BENCH_PACKAGES := etcd-server conntrackd keepalived openvswitch-switch tayga
 PACKAGES := $(LAB_PACKAGES)
 INSTALL := cluster-tests/setup-packages.sh
 

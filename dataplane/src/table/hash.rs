@@ -56,13 +56,4 @@ impl TupleHasher {
             self.keyed_sip_hasher.hash(&bytes)
         }
     }
-
-    /// Stores the hash of `keys[i]` in `hashes[i]`. The computations are independent, so the CPU can overlap
-    /// them.
-    #[inline]
-    pub fn hash_batch(&self, keys: &[SessionKey], hashes: &mut [u64]) {
-        for (key, hash) in keys.iter().zip(hashes) {
-            *hash = self.hash(key);
-        }
-    }
 }

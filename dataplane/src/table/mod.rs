@@ -189,11 +189,6 @@ impl SessionTable {
         &self.hot_lines.as_slice()[..self.first_unused_slot as usize]
     }
 
-    /// Returns the table's hasher, so that packet steering can use the same hash.
-    pub fn hasher(&self) -> TupleHasher {
-        self.hasher
-    }
-
     /// Returns the keyed hash that the lookup and insert functions take as an argument.
     #[inline]
     pub fn hash(&self, key: &SessionKey) -> u64 {

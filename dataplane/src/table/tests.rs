@@ -32,8 +32,7 @@ fn find(table: &SessionTable, key: &SessionKey) -> Option<SlotId> {
 }
 
 fn lookup_batch(table: &SessionTable, keys: &[SessionKey]) -> Vec<Option<SlotId>> {
-    let mut hashes = vec![0; keys.len()];
-    table.hasher().hash_batch(keys, &mut hashes);
+    let hashes: Vec<u64> = keys.iter().map(|key| table.hash(key)).collect();
     // Prefill `out` to check that the lookup overwrites every element.
     let mut out = vec![Some(SlotId(0)); keys.len()];
     table.lookup_batch(keys, &hashes, &mut out);

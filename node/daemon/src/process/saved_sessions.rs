@@ -131,7 +131,7 @@ pub(super) fn spawn_member_restore(
             let result = replication.insert_saved_sessions(&mut saved, &mut restored).await;
             log_restore(result, restored, saved.read_count);
         }
-        replication.finish_restore(&core, saved.read_count);
+        replication.finish_restore(saved.read_count);
     };
     // The daemon stops when one of `tasks` ends.
     tasks.spawn(restore.then(|()| std::future::pending()).boxed());

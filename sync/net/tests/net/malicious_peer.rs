@@ -12,7 +12,6 @@ use std::time::Duration;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_sync::cluster::{NodeId, Role};
 use tidegate_sync::codec;
-use tidegate_sync::format::Format;
 use tidegate_sync::replication::heartbeat::{
     AUTH_TAG_BYTES, Heartbeat, HeartbeatHeader, MAX_SENT_HEARTBEAT_BYTES, SeenPeer,
 };
@@ -319,7 +318,7 @@ fn signed_heartbeat(incarnation: u32, header: HeartbeatHeader, key: &hmac::Key) 
         ..Heartbeat::new(NodeIncarnation { node: 2, incarnation })
     };
     let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
-    let length = heartbeat.encode(header, Format::NEWEST, &mut bytes);
+    let length = heartbeat.encode(header, &mut bytes);
     write_auth_tag(key, &mut bytes[..length]);
     bytes[..length].to_vec()
 }
