@@ -92,6 +92,7 @@ mod services;
 mod session_ttl;
 mod sessions;
 mod silent_ports;
+mod skipped_release;
 mod status_page;
 mod tc_mode;
 mod tcp_resets;
