@@ -1,7 +1,6 @@
 //! Tests for packets that wait for replication. A first packet waits until peers have its session, and an
 //! early packet waits until its session arrives.
 
-use super::super::*;
 use super::harness::*;
 
 /// Returns the number of packets in the outboxes of a node's engines.
