@@ -26,8 +26,6 @@ use tidegate_config::policy::check_committed_policy;
 use tidegate_policy::diagnostic::render;
 use tidegate_policy::peer_records::PeerMode;
 use tidegate_policy::restore::{ListCapacity, ListContents, PolicyAndLists, RestoreStep, plan_restore};
-use tidegate_sync::cluster::lists::prefixes_with_copies_max;
-use tidegate_sync::format::Format;
 use tokio::time::Instant;
 
 /// Read limit for a backup file, ample for the largest policy and the largest lists.
@@ -38,6 +36,9 @@ const BACKUP_CAPACITY: ListCapacity = ListCapacity {
     prefixes_with_copies_max: TOTAL_LIST_PREFIXES_MAX,
     total_hosts_max: TOTAL_HOST_NAMES_MAX,
 };
+/// A cluster also has room for a temporary copy of every prefix.
+const CLUSTER_CAPACITY: ListCapacity =
+    ListCapacity { prefixes_with_copies_max: 2 * TOTAL_LIST_PREFIXES_MAX, ..BACKUP_CAPACITY };
 /// The restore continues once no further host name has resolved for this long.
 const HOST_NAME_TIMEOUT: Duration = Duration::from_secs(10);
 const HOST_NAME_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -74,11 +75,7 @@ pub(super) async fn run_restore(
         send_apply(client, &ApplyRequest { dry_run: true, ..change.clone() }).await?;
     review_apply(client, &mut change, false).await?;
     let current = PolicyAndLists { policy, lists: fetch_lists(client).await? };
-    let capacity = ListCapacity {
-        prefixes_with_copies_max: prefixes_with_copies_max(Format::NEWEST),
-        ..BACKUP_CAPACITY
-    };
-    let steps: Vec<RestoreStep> = plan_restore(&current, &wanted, preview.unchanged, capacity)
+    let steps: Vec<RestoreStep> = plan_restore(&current, &wanted, preview.unchanged, CLUSTER_CAPACITY)
         .map_err(|error| invalid(error.message().to_owned()))?;
     if matches!(steps.first(), Some(RestoreStep::PauseTraffic(_))) {
         let consequence: &str = "The cluster cannot hold its address lists and those of the backup at once. The restore \
