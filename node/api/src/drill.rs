@@ -141,8 +141,8 @@ pub struct DrillReport {
 pub struct DrillAgeing {
     /// The number of the aggressive epoch.
     pub epoch: u64,
-    /// Sessions that aggressive ageing ended before their normal timeout, on all nodes together. Null if a
-    /// node does not report this count.
+    /// Sessions that aggressive ageing ended before their normal timeout, on all nodes together. Null in a stored
+    /// report that lacks this count.
     #[serde(rename = "aged_out")]
     pub sessions_aged_out_early: Option<u64>,
     /// The time from the start of the flood until the flooded table was below the low watermark.

@@ -18,6 +18,6 @@ pub struct StatusArgs {
 pub enum Requirement {
     /// This node can forward traffic, even if it is drained (as in /readyz).
     Ready,
-    /// The cluster would survive the loss of any one node.
+    /// The cluster would survive the loss of any one node, and its format allows a rolling upgrade to this release.
     Redundant,
 }

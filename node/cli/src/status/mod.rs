@@ -1,5 +1,6 @@
 //! Implements `status`, `port list` and the counters of `drops`.
 
+mod old_cluster;
 mod require;
 mod summary;
 
@@ -8,6 +9,7 @@ use super::output::{
     warn_unanswered_workers,
 };
 use super::{OutputFormat, StatusArgs};
+use require::{Outcome, Report};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::request;
@@ -19,21 +21,26 @@ pub(super) async fn run_status(
     output: OutputFormat,
     arguments: &StatusArgs,
 ) -> CommandResult {
-    let (status, shortfall): (Status, Option<String>) = match arguments.require {
-        Some(requirement) => {
-            require::wait_for(client, requirement, arguments.wait.unwrap_or_default()).await?
-        }
-        None => (client.get(request::Status).await?, None),
+    let Some(requirement) = arguments.require else {
+        let status = client.get(request::Status).await?;
+        print_status(output, &status)?;
+        return Ok(if status.degraded_reasons.is_empty() { Exit::Ok } else { Exit::Degraded });
     };
-    match output {
-        OutputFormat::Json => print_json(&status)?,
-        OutputFormat::Table => print_fields(&summary::status_lines(&status, false))?,
-        OutputFormat::Wide => print_fields(&summary::status_lines(&status, true))?,
+    let Outcome { report, shortfall, .. } =
+        require::wait_for(client, requirement, arguments.wait.unwrap_or_default()).await?;
+    match report {
+        Report::Parsed(status) => print_status(output, &status)?,
+        Report::Unparsed(json) if output == OutputFormat::Json => print_json(&json)?,
+        Report::Unparsed(_) => {}
     }
-    match shortfall {
-        Some(message) => Err(CommandFailure::new(Exit::Degraded, message)),
-        None if arguments.require.is_some() || status.degraded_reasons.is_empty() => Ok(Exit::Ok),
-        None => Ok(Exit::Degraded),
+    shortfall.map_or(Ok(Exit::Ok), |message| Err(CommandFailure::new(Exit::Degraded, message)))
+}
+
+fn print_status(output: OutputFormat, status: &Status) -> Result<(), CommandFailure> {
+    match output {
+        OutputFormat::Json => print_json(status),
+        OutputFormat::Table => print_fields(&summary::status_lines(status, false)),
+        OutputFormat::Wide => print_fields(&summary::status_lines(status, true)),
     }
 }
 

@@ -1,19 +1,44 @@
-//! Implements `status --require`. It uses only what the daemons of earlier releases report too.
+//! Implements `status --require`.
 
+use super::old_cluster::{self, OldCluster};
 use crate::args::status::Requirement;
+use serde::Deserialize;
+use serde_json::Value;
 use std::time::{Duration, Instant};
-use tidegate_api::client::ControlClient;
+use tidegate_api::client::{ControlClient, failure_from_json_error};
 use tidegate_api::exit::{CommandFailure, Exit};
-use tidegate_api::{MemberRole, Status, request};
+use tidegate_api::request::{self, ApiRequest};
+use tidegate_api::{MemberRole, Status};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time after which a daemon that has accepted the connection counts as unreachable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The node's status, and a message if the requirement is not met.
-type CheckResult = Result<(Status, Option<String>), CommandFailure>;
+/// The status that the command prints.
+pub(super) enum Report {
+    Parsed(Box<Status>),
+    /// The response of a daemon in a cluster that is too old, if it lacks fields of [`Status`].
+    Unparsed(Value),
+}
 
-/// Repeats the check until the requirement is met or `wait` has passed.
+pub(super) struct Outcome {
+    pub(super) report: Report,
+    /// A message if the requirement is not met.
+    pub(super) shortfall: Option<String>,
+    /// True if the requirement is not met, but may be met later without the operator.
+    may_improve: bool,
+}
+
+impl Outcome {
+    fn new(status: Status, summary: &str, problems: &[String]) -> Outcome {
+        let shortfall = (!problems.is_empty()).then(|| format!("{summary}:\n  {}", problems.join("\n  ")));
+        Outcome { report: Report::Parsed(Box::new(status)), may_improve: shortfall.is_some(), shortfall }
+    }
+}
+
+type CheckResult = Result<Outcome, CommandFailure>;
+
+/// Repeats the check until the requirement is met, waiting cannot help, or `wait` has passed.
 pub(super) async fn wait_for(
     client: &ControlClient,
     requirement: Requirement,
@@ -28,8 +53,10 @@ pub(super) async fn wait_for(
                     "the daemon does not answer\n  help: see the daemon's log",
                 ))
             });
-        let may_improve: bool =
-            matches!(result, Ok((_, Some(_))) | Err(CommandFailure { exit_code: Exit::Unreachable, .. }));
+        let may_improve: bool = matches!(
+            result,
+            Ok(Outcome { may_improve: true, .. }) | Err(CommandFailure { exit_code: Exit::Unreachable, .. })
+        );
         if !may_improve || started_at.elapsed() >= wait {
             return result;
         }
@@ -38,18 +65,28 @@ pub(super) async fn wait_for(
 }
 
 async fn check(client: &ControlClient, requirement: Requirement) -> CheckResult {
-    let (summary, problems, status): (&str, Vec<String>, Status) = match requirement {
-        Requirement::Ready => (
-            "this node is not ready",
-            client.readiness_probe().await?.problems,
-            client.get(request::Status).await?,
-        ),
-        Requirement::Redundant => {
-            let status: Status = client.get(request::Status).await?;
-            ("the cluster is not redundant", redundancy_problems(&status)?, status)
+    match requirement {
+        Requirement::Ready => {
+            let problems = client.readiness_probe().await?.problems;
+            Ok(Outcome::new(client.get(request::Status).await?, "this node is not ready", &problems))
         }
-    };
-    Ok((status, (!problems.is_empty()).then(|| format!("{summary}:\n  {}", problems.join("\n  ")))))
+        Requirement::Redundant => check_redundancy(client).await,
+    }
+}
+
+async fn check_redundancy(client: &ControlClient) -> CheckResult {
+    let text = client.get_text(request::Status::PATH).await?;
+    let json: Value = serde_json::from_str(&text).map_err(failure_from_json_error)?;
+    let status = Status::deserialize(&json);
+    if let Some(OldCluster { message, is_about_to_rise }) =
+        old_cluster::detect(&json).map_err(failure_from_json_error)?
+    {
+        let report = status.map_or(Report::Unparsed(json), |status| Report::Parsed(Box::new(status)));
+        return Ok(Outcome { report, shortfall: Some(message), may_improve: is_about_to_rise });
+    }
+    let status = status.map_err(failure_from_json_error)?;
+    let problems = redundancy_problems(&status)?;
+    Ok(Outcome::new(status, "the cluster is not redundant", &problems))
 }
 
 fn redundancy_problems(status: &Status) -> Result<Vec<String>, CommandFailure> {
@@ -60,12 +97,6 @@ fn redundancy_problems(status: &Status) -> Result<Vec<String>, CommandFailure> {
     }
     Ok(match &status.redundancy {
         None => vec![format!("{} is the only node", status.node)],
-        // Release 0.5.0 reports redundancy although a replication link is down.
-        Some(redundancy) if redundancy.is_redundant => {
-            let unlinked =
-                status.sync.iter().flat_map(|it| &it.peers).filter(|peer| peer.alive && !peer.connected);
-            unlinked.map(|peer| format!("sessions are not being replicated to {}", peer.node)).collect()
-        }
         Some(redundancy) => redundancy.problems.clone(),
     })
 }

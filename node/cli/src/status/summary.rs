@@ -199,11 +199,11 @@ fn describe_fail_closed_guards(guards: &GuardStatus) -> String {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use tidegate_api::RedundancyStatus;
 
-    fn standby_status() -> Status {
+    pub(in crate::status) fn standby_status() -> Status {
         Status {
             version: "0.11.0".into(),
             node: "fw-2".into(),
