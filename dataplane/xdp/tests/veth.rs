@@ -318,7 +318,7 @@ fn leftover_generic_program_is_reported() {
     assert!(ok, "{out}");
     let leftover_program = attached_program(&lab, "p0");
     assert!(leftover_program.contains("name tidegate_xdp"), "{leftover_program}");
-    let ports = lab.start_without_ports(1);
+    let ports = lab.start_with_setup(support::NodeSetup::default());
     let manager = Arc::clone(&ports);
     let opened = run_in_netns(&lab.node_netns, move || manager.open(&VethLab::port_spec(OUTSIDE_PORT)));
     let error = opened.unwrap_err().to_string();
