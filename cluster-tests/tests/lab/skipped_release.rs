@@ -60,7 +60,11 @@ fn start_pair(test_name: &str, node_binary: &Path) -> HaPair {
     }
     let enter = |number: u32, command: &[&str]| {
         let address = lab.member(number).plan().cluster_address().unwrap();
-        wait_success(&skipped, lab.member(number), &[&["cluster"], command, &["--address", &address]].concat())
+        wait_success(
+            &skipped,
+            lab.member(number),
+            &[&["cluster"], command, &["--address", &address]].concat(),
+        )
     };
     enter(1, &["init", "--name", test_name]);
     for (number, role) in [(2, "node"), (WITNESS, "witness")] {
@@ -79,15 +83,22 @@ fn assert_upgrade_stops(lab: &TestLab, node: u32, old_members: &[u32]) {
     let output = lab.member(node).tidegate(&["status", "--require", "redundant", "--wait", "5m"]).unwrap();
     assert!(!output.success && output.stderr.contains("together"), "{output:?}");
     for member in lab.members() {
-        assert_eq!(output.stderr.contains(member.name()), old_members.contains(&member.number()), "{output:?}");
+        assert_eq!(
+            output.stderr.contains(member.name()),
+            old_members.contains(&member.number()),
+            "{output:?}"
+        );
     }
 }
 
 fn assert_changes_are_refused(node: LabMember<'_>, old_member: &str) {
     assert!(has_condition(node, "cluster_format_too_old"));
     let file = node.write_file("refused.toml", &policy("refused")).unwrap();
-    let changes: [&[&str]; 3] =
-        [&["policy", "apply", file.to_str().unwrap()], &["block", "192.0.2.1"], &["list", "add", "scanners", "192.0.2.2"]];
+    let changes: [&[&str]; 3] = [
+        &["policy", "apply", file.to_str().unwrap()],
+        &["block", "192.0.2.1"],
+        &["list", "add", "scanners", "192.0.2.2"],
+    ];
     for arguments in changes {
         let output = node.tidegate(arguments).unwrap();
         assert!(output.code == Some(4) && output.stderr.contains(old_member), "{arguments:?}: {output:?}");

@@ -1,15 +1,11 @@
 //! Runs restore plans against a model of the daemon, and checks the verdicts after every step.
 
-use crate::restore::{ListContents, ListSupport, PolicyAndLists, RestoreStep, plan_restore};
+use crate::restore::{ListCapacity, ListContents, PolicyAndLists, RestoreStep, plan_restore};
 use ipnet::IpNet;
 use tidegate_rules::Action;
 
-const SUPPORT: ListSupport = ListSupport {
-    total_prefixes_max: 100,
-    prefixes_with_copies_max: 100,
-    total_hosts_max: 10,
-    fills_undeclared_lists: true,
-};
+const CAPACITY: ListCapacity =
+    ListCapacity { total_prefixes_max: 100, prefixes_with_copies_max: 100, total_hosts_max: 10 };
 
 fn host(number: u8) -> IpNet {
     std::net::IpAddr::from([192, 0, 2, number]).into()
@@ -55,19 +51,16 @@ fn permitted_hosts(state: &PolicyAndLists) -> Vec<u8> {
     (0..4).filter(is_permitted).collect()
 }
 
-fn plan(current: &PolicyAndLists, backup: &PolicyAndLists, support: ListSupport) -> Vec<RestoreStep> {
-    plan_restore(current, backup, current.policy == backup.policy, support).unwrap()
+fn plan(current: &PolicyAndLists, backup: &PolicyAndLists, capacity: ListCapacity) -> Vec<RestoreStep> {
+    plan_restore(current, backup, current.policy == backup.policy, capacity).unwrap()
 }
 
 /// Returns the state after each step, and asserts that the last one is the backup.
-fn restore(current: &PolicyAndLists, backup: &PolicyAndLists, support: ListSupport) -> Vec<PolicyAndLists> {
+fn restore(current: &PolicyAndLists, backup: &PolicyAndLists, capacity: ListCapacity) -> Vec<PolicyAndLists> {
     let (mut state, mut states) = (current.clone(), Vec::new());
-    for step in plan(current, backup, support) {
+    for step in plan(current, backup, capacity) {
         match step {
             RestoreStep::ReplaceList(name, contents) => {
-                let is_declared = state.policy.contains(&format!("name = \"{name}\""));
-                let empties_leftover = contents.prefixes.is_empty() && state.lists.contains_key(&name);
-                assert!(support.fills_undeclared_lists || is_declared || empties_leftover, "{name}");
                 state.lists.insert(name, contents);
             }
             RestoreStep::ApplyInterim(text) | RestoreStep::PauseTraffic(text) => state.policy = text,
@@ -75,7 +68,7 @@ fn restore(current: &PolicyAndLists, backup: &PolicyAndLists, support: ListSuppo
             RestoreStep::AwaitHostNames(_) => {}
         }
         state.lists.retain(|_, list| !list.prefixes.is_empty());
-        assert!(support.can_store(state.lists.iter()));
+        assert!(capacity.can_store(state.lists.iter()));
         states.push(state.clone());
     }
     assert_eq!(state.policy, backup.policy);
@@ -97,18 +90,12 @@ fn every_step_has_old_or_new_verdicts() {
     ];
     let members = [[0b0011, 0b0100], [0b0110, 0b0001], [0b0011, 0]];
     let states: Vec<_> = policies.iter().flat_map(|rules| members.map(|it| state(rules, it))).collect();
-    for fills_undeclared_lists in [true, false] {
-        let support = ListSupport { fills_undeclared_lists, ..SUPPORT };
-        for current in states.iter().chain([&PolicyAndLists::default()]) {
-            for backup in &states {
-                let allowed = [current, backup].map(permitted_hosts);
-                for interrupted in restore(current, backup, support) {
-                    for state in restore(&interrupted, backup, support).iter().chain([&interrupted]) {
-                        assert!(
-                            allowed.contains(&permitted_hosts(state)),
-                            "{current:?}\n{backup:?}\n{state:?}"
-                        );
-                    }
+    for current in states.iter().chain([&PolicyAndLists::default()]) {
+        for backup in &states {
+            let allowed = [current, backup].map(permitted_hosts);
+            for interrupted in restore(current, backup, CAPACITY) {
+                for state in restore(&interrupted, backup, CAPACITY).iter().chain([&interrupted]) {
+                    assert!(allowed.contains(&permitted_hosts(state)), "{current:?}\n{backup:?}\n{state:?}");
                 }
             }
         }
@@ -123,7 +110,7 @@ fn full_lists_are_replaced_during_a_pause() {
         let states = restore(
             &current,
             &backup,
-            ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 4, ..SUPPORT },
+            ListCapacity { total_prefixes_max: 4, prefixes_with_copies_max: 4, ..CAPACITY },
         );
         assert!(states[..states.len() - 1].iter().all(|state| permitted_hosts(state).is_empty()));
     }
@@ -133,8 +120,8 @@ fn full_lists_are_replaced_during_a_pause() {
 fn room_for_copies_avoids_the_pause() {
     let rules = [("a", "permit"), ("b", "permit")];
     let [current, backup] = [[0b0011, 0b0101], [0b1001, 0b0011]].map(|lists| state(&rules, lists));
-    let support = ListSupport { total_prefixes_max: 4, prefixes_with_copies_max: 8, ..SUPPORT };
-    assert!(restore(&current, &backup, support).iter().all(|state| !permitted_hosts(state).is_empty()));
+    let capacity = ListCapacity { total_prefixes_max: 4, prefixes_with_copies_max: 8, ..CAPACITY };
+    assert!(restore(&current, &backup, capacity).iter().all(|state| !permitted_hosts(state).is_empty()));
 }
 
 // Fails if a deny rule becomes active before the host names in its list have addresses.
@@ -142,9 +129,9 @@ fn room_for_copies_avoids_the_pause() {
 fn host_names_resolve_before_rules_use_them() {
     use RestoreStep::*;
     let mut backup = state(&[("a", "deny"), ("any", "permit")], [1, 0]);
-    assert!(matches!(plan(&Default::default(), &backup, SUPPORT)[..], [ReplaceList(..), ApplyBackup]));
+    assert!(matches!(plan(&Default::default(), &backup, CAPACITY)[..], [ReplaceList(..), ApplyBackup]));
     backup.lists.get_mut("a").unwrap().hosts.insert("bad.example".to_owned(), Vec::new());
-    let steps = plan(&Default::default(), &backup, SUPPORT);
+    let steps = plan(&Default::default(), &backup, CAPACITY);
     assert!(
         matches!(steps[..], [ApplyInterim(_), ReplaceList(..), AwaitHostNames(_), ApplyBackup]),
         "{steps:?}"

@@ -6,12 +6,11 @@ use super::cluster::{
 };
 use super::http::error::{ApiError, ApiResult};
 use crate::node::Node;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::{FormerMember, Operator, RemoveStolenRequest, RemoveStolenResponse};
 use tidegate_rules::PolicyFile;
-use tidegate_sync::cluster::{ClusterState, Command, NodeId, Role};
+use tidegate_sync::cluster::{ClusterState, NodeId, Role};
 use tidegate_sync_net::cluster::LocalClusterMember;
 
 /// Number of polls, `RECONNECT_POLL_INTERVAL` apart, for which a disconnected member is given the chance to reconnect.

@@ -6,7 +6,7 @@ use super::edits::ListEditor;
 use super::host_health::HostNameHealth;
 use super::host_schedule::{ClusterSurvey, ListAndHostName, PeerReport, RefreshOutcome};
 use crate::core::NodeCore;
-use crate::member_client::{MemberRequestError, RemoteMember, other_forwarding_nodes};
+use crate::member_client::{RemoteMember, other_forwarding_nodes};
 use crate::replication::NodeReplicationState;
 use futures::StreamExt;
 use futures::future::join_all;

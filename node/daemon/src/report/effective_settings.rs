@@ -387,7 +387,7 @@ mod tests {
                     [replication]\nsetup_ack = \"one\"\npark_ms = 40\n";
         let report = tidegate_policy::check(text, "p");
         let file = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
-        let all = super::effective_settings(&file, true);
+        let all = super::effective_settings(&file);
         let find =
             |key: &str| all.iter().find(|s| s.key == key).map(|s| (s.value.clone(), s.value_origin.clone()));
         assert_eq!(find("tcp.initial_timeout"), Some(("20 s".into(), "file".into())));

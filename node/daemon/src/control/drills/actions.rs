@@ -6,7 +6,7 @@ use super::member_poll::POLL_INTERVAL;
 use crate::control::redundancy;
 use crate::drills::cluster_state::ClusterSnapshot;
 use crate::drills::plan::{DrillAction, RESTART_AND_RESYNC_TIMEOUT_S};
-use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError};
+use crate::member_client::CHEAP_MEMBER_REQUEST_TIMEOUT;
 use crate::node::Node;
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,7 +14,7 @@ use super::cluster::require_cluster;
 use super::http::error::{ApiError, ApiResult};
 use super::sessions::query::SessionFilterNames;
 use crate::core::journal::JournalEvent;
-use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, MemberRequestError};
+use crate::member_client::CHEAP_MEMBER_REQUEST_TIMEOUT;
 use crate::node::Node;
 use crate::redundancy::{ElectionSnapshot, report};
 use confirmation::nodes_missing_group_change;
