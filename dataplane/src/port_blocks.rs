@@ -36,11 +36,6 @@ impl PortBlocks {
         PortBlocks(std::array::from_fn(usable_word))
     }
 
-    /// Returns the subset with the ports from 0xff00 up.
-    pub(crate) fn only_last_block(self) -> PortBlocks {
-        PortBlocks([0, 0, 0, self.0[3] & 1 << 63])
-    }
-
     pub fn is_empty(self) -> bool {
         self == PortBlocks::NONE
     }

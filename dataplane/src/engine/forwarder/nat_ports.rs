@@ -163,11 +163,7 @@ impl NatSelector<'_> {
             .nat
             .usual_port(&ctx.tuple, address)
             .filter(|port| ports.contains_port(*port) || self.may_use_foreign_ports(state));
-        // Release 0.9.0 receives replies only for the last block of identifiers, so these pings survive a downgrade.
-        let last_block_ids = (is_local_address && ctx.tuple.protocol == proto::ICMP)
-            .then(|| port_order::candidate_ports(&ctx.tuple, ports.only_last_block(), false));
         let others = port_order::candidate_ports(&ctx.tuple, ports, allow_privileged);
-        let others = last_block_ids.into_iter().flatten().chain(others);
         forwarded_port.into_iter().chain(usual_port.into_iter().chain(others).filter(is_free)).filter(
             move |port| {
                 !nat.is_some_and(|nat| {
