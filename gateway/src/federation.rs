@@ -102,12 +102,9 @@ impl LocalAuthentication {
 impl Federation {
     /// Returns true if the policy still accepts the credentials of the last login.
     pub(crate) fn is_login_valid(&self, settings: &GatewaySettings) -> bool {
-        LoginCredentials::is_still_valid(
-            self.latest_auth.login_credentials,
-            &self.user_and_device.user,
-            &self.user_and_device.auth_group,
-            settings,
-        )
+        self.latest_auth.login_credentials.is_some_and(|login| {
+            login.is_still_valid(&self.user_and_device.user, &self.user_and_device.auth_group, settings)
+        })
     }
 
     /// Returns the time at which the login expires, regardless of activity, or `None` if it never expires

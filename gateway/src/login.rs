@@ -27,8 +27,8 @@ pub enum LoginCredentials {
         ca: Fingerprint,
         /// ID of the client's own certificate.
         id: CertificateId,
-        /// The issuing CAs, nearest first. Absent in records from earlier releases.
-        #[serde(rename = "above", default)]
+        /// The issuing CAs, nearest first.
+        #[serde(rename = "above")]
         issuers: [Option<CertificateId>; MAX_ISSUING_CAS],
     },
     /// Credentials that a RADIUS server accepted. The server does not report a later revocation.
@@ -50,30 +50,22 @@ pub fn fingerprint(text: &str) -> Fingerprint {
 }
 
 impl LoginCredentials {
-    /// Returns true if `settings` would still accept this login. `login` is `None` if the record came from an
-    /// earlier release, which did not replicate the credentials. It is then enough that the group lists the
-    /// user or has a CA.
-    pub(crate) fn is_still_valid(
-        login: Option<LoginCredentials>,
-        user: &str,
-        group: &str,
-        settings: &GatewaySettings,
-    ) -> bool {
+    /// Returns true if `settings` would still accept this login.
+    pub(crate) fn is_still_valid(self, user: &str, group: &str, settings: &GatewaySettings) -> bool {
         let Some(group) = settings.auth_group(group) else { return false };
         let listed_user =
             settings.find_user_with_auth_group(user).filter(|(_, user_group)| user_group.name == group.name);
-        match login {
-            None => listed_user.is_some() || group.client_ca_pem.is_some(),
-            Some(LoginCredentials::Password(hash)) => {
+        match self {
+            LoginCredentials::Password(hash) => {
                 listed_user.is_some_and(|(user, _)| fingerprint(&user.password_hash) == hash)
             }
-            Some(LoginCredentials::Certificate { ca, id, issuers }) => {
+            LoginCredentials::Certificate { ca, id, issuers } => {
                 let mut chain = issuers.into_iter().flatten().chain([id]);
                 group.client_ca_pem.as_deref().map(fingerprint) == Some(ca)
                     && !chain.any(|id| group.revoked_certificates.contains(&id))
             }
             // A user of the same name in the policy takes precedence over RADIUS.
-            Some(LoginCredentials::Radius) => {
+            LoginCredentials::Radius => {
                 !settings.radius.is_empty() && settings.find_user_with_auth_group(user).is_none()
             }
         }

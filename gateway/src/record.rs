@@ -36,11 +36,10 @@ pub struct Authentication {
     pub seed: Option<Seed>,
     /// Age of the authentication when the record was created.
     pub age_ms: u64,
-    /// The credentials that were used. Absent in records from earlier releases.
-    #[serde(default)]
+    /// The credentials that were used, or `None` in a tombstone.
     pub login: Option<LoginCredentials>,
-    /// The RADIUS `Session-Timeout`, if any. Absent in records from earlier releases.
-    #[serde(rename = "timeout_s", default)]
+    /// The RADIUS `Session-Timeout`, if any.
+    #[serde(rename = "timeout_s")]
     pub radius_session_timeout_s: Option<u32>,
 }
 

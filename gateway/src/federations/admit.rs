@@ -127,12 +127,7 @@ impl FederationTable {
     ) -> Result<AdmittedClient, AdmissionError> {
         let group = settings.auth_group(&user_and_device.auth_group).ok_or(AdmissionError::GroupRemoved)?;
         // The policy may have changed while the credentials were being verified.
-        if !LoginCredentials::is_still_valid(
-            Some(login),
-            &user_and_device.user,
-            &user_and_device.auth_group,
-            settings,
-        ) {
+        if !login.is_still_valid(&user_and_device.user, &user_and_device.auth_group, settings) {
             return Err(AdmissionError::CredentialsRevoked);
         }
         let id =
