@@ -246,8 +246,8 @@ pub struct PolicyFile {
     pub applications: Vec<Application>,
     /// `[[rule]]`, in file order: the order in which they are matched.
     pub rules: Vec<Rule>,
-    /// The policy key that needs the newest cluster format version, or `None` if cluster members of all
-    /// releases know every key in this policy.
+    /// The policy key that needs the newest cluster format version, or `None` if every supported format has
+    /// all keys of this policy.
     pub key_needing_newest_format: Option<KeyRequiringClusterFormat>,
     /// The source text.
     pub text: Arc<str>,

@@ -125,9 +125,8 @@ pub struct SessionRecord {
     pub forwarded_packets: [u64; 2],
     /// Bytes (IP length) that the sending node itself forwarded, per direction.
     pub forwarded_bytes: [u64; 2],
-    /// The session's path. It is [`SessionPath::UNKNOWN`] in all records below cluster format 7.
     pub path: SessionPath,
-    /// True if the session was restored, and the sender knows of no packet since. Not sent below cluster format 11.
+    /// True if the session was restored, and the sender knows of no packet since.
     pub is_dormant: bool,
 }
 
@@ -172,7 +171,7 @@ pub struct DeletionRecord {
     /// [`EndReason::Superseded`] if its TCP flags show that the connection is still live. All other reasons
     /// are final, regardless of the cluster view, unless the deletion has a `claim`.
     pub reason: EndReason,
-    /// The sender's grounds, if a peer may know better. It is sent from cluster format 8.
+    /// The sender's grounds, if a peer may know better.
     pub claim: Option<DeletionClaim>,
     /// Milliseconds between the last packet known to the sending node and the sending of this record. Peers
     /// use this to validate an idle expiry.
@@ -194,7 +193,7 @@ pub enum DeletionClaim {
     PolicyDenial(PolicyVersion),
     /// The node displaced a UDP flow of which it knew at most one packet in each direction.
     Displacement,
-    /// The node displaced an established session under `aging.displace_idle`, which needs format 11.
+    /// The node displaced an established session under `aging.displace_idle`.
     IdleDisplacement,
     /// An edge has ended the session under this version of the policy. Peers that agree reset the connection too.
     Edge(PolicyVersion),

@@ -35,8 +35,7 @@ impl UplinkTag {
 /// The replicated choice of an uplink for one session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum SessionUplink {
-    /// The destination is directly connected or behind a tunnel, or the node that created the session did not
-    /// report an uplink.
+    /// The destination is directly connected or behind a tunnel, or the session's record has no path.
     #[default]
     Unpinned,
     /// The original direction leaves by this next hop.

@@ -54,8 +54,7 @@ pub(super) struct PeerRecord {
     /// The highest timestamp in any initiation accepted from the peer.
     #[serde(rename = "timestamp")]
     pub(super) latest_initiation_timestamp: Timestamp,
-    /// The time at which an operator last reset that timestamp, by the [`GatewayClock`]. Requires cluster
-    /// format 7.
+    /// The time at which an operator last reset that timestamp, by the [`GatewayClock`].
     #[serde(rename = "timestamp_reset_ms", default, skip_serializing_if = "Option::is_none")]
     pub(super) timestamp_reset_unix_ms: Option<u64>,
 }

@@ -120,7 +120,6 @@ impl ReplicaComparisonFields {
             u64::from(superseded.origin_node) << 32 | u64::from(superseded.incarnation),
             superseded.creation_time_and_serial,
         ];
-        // Untranslated sessions add nothing here, so their digest matches that of releases without NAT.
         let addresses = |t: Tuple| t.src.0 as u64 ^ (t.dst.0 as u64).rotate_left(32);
         let nat_tuple =
             self.nat_tuple.map(|t| [addresses(t), u64::from(t.src_port) << 16 | u64::from(t.dst_port)]);

@@ -118,7 +118,7 @@ pub struct SessionCounts {
     /// is dropped.
     pub denied_awaiting_removal: u64,
     /// Live sessions that are excluded from replication. The cause is usually the policy, but a drill's dummy
-    /// sessions and sessions that some node's release does not support also count.
+    /// sessions and the FTP data connections of a standalone node also count.
     pub local_only: u64,
     /// Live sessions that are not replicated yet because they are younger than `min_age_s`.
     pub below_min_age: u64,

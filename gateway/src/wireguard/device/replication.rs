@@ -18,7 +18,7 @@ impl Device {
     }
 
     /// Forgets the highest initiation timestamp of the named peer on all nodes, so that the peer can connect
-    /// after its clock was set back. Nodes that predate cluster format 7 would restore the old timestamp.
+    /// after its clock was set back.
     pub fn reset_initiation_timestamp(&mut self, peer_name: &str, now: Now) {
         let unix_ms: u64 = self.clock.unix_ms(now).unwrap_or(0);
         let is_named =

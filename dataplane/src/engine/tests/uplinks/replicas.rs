@@ -86,7 +86,7 @@ fn latest_move_wins_on_standby() {
     }
 }
 
-// A member of an older release sends records without an uplink. Fails if such a record erases the pin.
+// Fails if a record without an uplink erases the pin.
 #[test]
 fn unpinned_record_keeps_pin() {
     let (mut site, flow) = pair_with_connection((OneZone, NO_NAT, V4));
@@ -99,7 +99,7 @@ fn unpinned_record_keeps_pin() {
     }
 }
 
-// Fails if a replica that an older release created is dropped or ended because it has no uplink.
+// Fails if a replica is dropped or ended because it has no uplink.
 #[test]
 fn unpinned_replica_follows_best_route() {
     for (layout, nat, family) in cluster_scenarios() {
