@@ -74,6 +74,7 @@ mod ports;
 mod probe;
 mod queues;
 mod readiness;
+mod released_data;
 mod reload;
 mod repl_close;
 mod repl_forging;

@@ -1,33 +1,20 @@
-//! Tests on-disk data from an older release, and clusters with members of two releases.
+//! Tests clusters with members of two releases.
 
-use std::fs;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use raft::{GetEntriesContext, Storage as _};
 use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, WITNESS};
-use tidegate_lab::sys::{StopFlag, find_binary, run_in};
+use tidegate_lab::sys::{StopFlag, find_binary};
 use tidegate_lab::traffic::EchoStreams;
-use tidegate_sync::cluster::Proposal;
-use tidegate_sync::codec;
 use tidegate_sync::format::Format;
-use tidegate_sync::raft::decode_snapshot;
-use tidegate_sync_net::store::RaftStore;
 
 use crate::common::background_traffic::STREAM_PORT;
 use crate::common::cluster::{
-    apply_policy, apply_policy_with_retry, cluster_view, numbered_policy, policy_history, wait_converged,
-    wait_enforced,
+    apply_policy, apply_policy_with_retry, cluster_view, numbered_policy, wait_converged, wait_enforced,
 };
 use crate::common::replication::wait_in_sync;
-use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_for, wait_until};
-
-/// Member directories written by release 0.1.0: two nodes and a witness in the cluster `rel`, three revisions
-/// and a join token. The keys belong only to that test cluster.
-const FORMAT_0_ARCHIVE: &[u8] = include_bytes!("../data/format-0.tar.gz");
+use crate::common::{TestLab, WAIT_TIMEOUT, start_lab, wait_until};
 
 /// The newest format that added policy keys.
 pub(crate) const NEWEST_POLICY_FORMAT: Format = Format(13);
@@ -56,13 +43,6 @@ fn assert_newest_keys_are_refused(member: LabMember<'_>, older_member: &str) {
     assert!(refused.stderr.contains(&needed_format) && refused.stderr.contains(older_member), "{refused:?}");
 }
 
-fn unpack_format_0(directory: &Path) {
-    let mut tar =
-        Command::new("tar").args(["-xzf", "-", "-C"]).arg(directory).stdin(Stdio::piped()).spawn().unwrap();
-    tar.stdin.take().unwrap().write_all(FORMAT_0_ARCHIVE).unwrap();
-    assert!(tar.wait().unwrap().success());
-}
-
 fn cluster_format(member: LabMember<'_>) -> Option<u64> {
     cluster_view(member).ok()?["format"].as_u64()
 }
@@ -76,101 +56,6 @@ fn open_streams_via(lab: &TestLab, node: u32) -> EchoStreams {
     lab.route_via(node).unwrap();
     let address = lab.server_v4(STREAM_PORT);
     lab.open_streams(address, 5, Duration::from_millis(4))
-}
-
-/// Fails if a member cannot read the data of release 0.1.0, loses part of it, or starts writing a format that
-/// other members may not support.
-#[lab_test]
-fn first_release_data_loads_and_forwards() {
-    let lab = start_lab("format0", |spec| {
-        (spec.nodes, spec.witness, spec.clustered, spec.capacity) = (2, true, false, 10_000);
-    });
-    let unpacked_dir = lab.plan().dir.join("left");
-    fs::create_dir(&unpacked_dir).unwrap();
-    unpack_format_0(&unpacked_dir);
-    let tidegate = find_binary("tidegate", "TIDEGATE_BIN").unwrap().display().to_string();
-    // The witness is not started, because its certificate will eventually expire and a witness can renew it
-    // only while running.
-    for member in lab.members() {
-        member.terminate().unwrap();
-        let _ = fs::remove_dir_all(&member.plan().cluster_dir);
-        fs::rename(unpacked_dir.join(member.name()).join("cluster"), &member.plan().cluster_dir).unwrap();
-        if member.number() != WITNESS {
-            let config = member.plan().config_path.display().to_string();
-            let output =
-                run_in(Some(&member.netns()), &tidegate, &["cluster", "reissue", "--config", &config])
-                    .unwrap();
-            assert!(output.success, "{}", output.stderr);
-        }
-    }
-    let nodes = [lab.member(1), lab.member(2)];
-    nodes.iter().for_each(|node| node.spawn().unwrap());
-    nodes.iter().for_each(|node| node.wait_ready(&StopFlag::default()).unwrap());
-    for node in nodes {
-        let cluster_view =
-            wait_for("a quorum", || cluster_view(node).ok().filter(|view| view["quorum"] == true));
-        let names: Vec<_> =
-            cluster_view["members"].as_array().unwrap().iter().map(|m| m["node"].clone()).collect();
-        assert_eq!(
-            (cluster_view["cluster"].as_str(), names),
-            (Some("rel"), ["node1", "node2", "witness"].map(Into::into).into())
-        );
-        assert_eq!(
-            (cluster_view["policy"]["enforced_revision"].as_u64(), cluster_view["format"].as_u64()),
-            (Some(3), Some(0))
-        );
-        let revisions = wait_for("the newest history", || policy_history(node).ok());
-        let statuses: Vec<_> = revisions.iter().map(|r| (r.revision, r.status.as_str())).collect();
-        assert_eq!(statuses, [(1, "confirmed"), (2, "confirmed"), (3, "confirmed")]);
-        assert_eq!(revisions[0].sha256, revisions[2].sha256);
-    }
-    assert_eq!(
-        lab.member(1).json(&["cluster", "token", "list"]).unwrap()["tokens"].as_array().unwrap().len(),
-        3
-    );
-    wait_in_sync(&lab);
-    open_streams_via(&lab, 1).wait_for_progress(WAIT_TIMEOUT).unwrap();
-
-    // The change must be refused, because the formats that the absent witness supports are unknown.
-    assert_newest_keys_are_refused(lab.member(2), "witness");
-    lab.member(2).run_checked(&["cluster", "remove", "witness", "--yes"]).unwrap();
-    for node in nodes {
-        wait_newest_format(node);
-    }
-    apply_policy(lab.member(2), &clamping_policy(), &[]).unwrap();
-    // The Raft logs now contain entries in both formats.
-    for node in nodes {
-        node.terminate().unwrap();
-        node.start(&StopFlag::default()).unwrap();
-        wait_enforced(node, &clamping_policy());
-    }
-    apply_policy_with_retry(lab.member(2), &newest_format_policy());
-    wait_enforced(lab.member(1), &newest_format_policy());
-}
-
-/// Fails if this release encodes format 0 differently from the older one. In a mixed cluster, the members'
-/// states would differ or the older member could not read the data.
-#[lab_test]
-fn format_0_encoding_matches_first_release() {
-    let unpacked_dir = tempfile::tempdir().unwrap();
-    unpack_format_0(unpacked_dir.path());
-    for name in ["node1", "node2", "witness"] {
-        let store = RaftStore::open_file(&unpacked_dir.path().join(name).join("cluster/raft.redb")).unwrap();
-        let snapshot = store.snapshot(0, 0).unwrap();
-        // The state follows an eight-byte checksum.
-        let state = decode_snapshot(&snapshot).unwrap();
-        assert!(state.to_bytes() == snapshot.data[8..], "the state of {name}");
-        let (first, last) = (store.first_index().unwrap(), store.last_index().unwrap());
-        let entries = store.entries(first, last + 1, None, GetEntriesContext::empty(false)).unwrap();
-        assert!(entries.len() > 3, "{name} has {} entries", entries.len());
-        for entry in entries {
-            let bytes = if entry.context.is_empty() { entry.data } else { entry.context };
-            if !bytes.is_empty() {
-                let proposal: Proposal = codec::decode::<_, { 1 << 20 }>(&bytes).unwrap();
-                assert!(codec::encode(&proposal) == bytes, "entry {} of {name}", entry.index);
-            }
-        }
-    }
 }
 
 /// Kills each node in turn and asserts that connections continue through the other. Restarts the node with
