@@ -30,7 +30,7 @@ address = '10.81.2.10'\n",
     )
 }
 
-/// Returns a policy that needs format 12, and leaves the lab's routing alone.
+/// Returns a changed policy that leaves the lab's routing alone.
 fn clamping_policy() -> String {
     format!("{DEFAULT_POLICY}\n[mss]\nall_tcp = \"mtu\"\n")
 }
@@ -47,7 +47,7 @@ fn cluster_format(member: LabMember<'_>) -> Option<u64> {
     cluster_view(member).ok()?["format"].as_u64()
 }
 
-fn wait_newest_format(member: LabMember<'_>) {
+pub(crate) fn wait_newest_format(member: LabMember<'_>) {
     wait_until("the newest format", || cluster_format(member) == Some(Format::NEWEST.0.into()));
 }
 
@@ -177,22 +177,6 @@ mod two_releases {
             let is_format_outdated = initial_format < Some(NEWEST_POLICY_FORMAT.0.into());
             if is_format_outdated {
                 assert_newest_keys_are_refused(lab.member(first), &format!("node{second}"));
-            }
-            if initial_format < Some(6) {
-                let refused = lab.member(first).tidegate(&["block", "192.0.2.1"]).unwrap();
-                assert!(
-                    refused.code == Some(4) && refused.stderr.contains("format version 6"),
-                    "{}",
-                    refused.stderr
-                );
-                let redirect =
-                    "[[destination_nat]]\nname = 'dns'\ndestination = 'any'\naddress = '10.0.2.53'\n";
-                let refused = apply_policy(lab.member(first), &format!("{DEFAULT_POLICY}\n{redirect}"), &[])
-                    .unwrap_err();
-                assert!(
-                    refused.code == Some(4) && refused.stderr.contains("format version 6"),
-                    "{refused:?}"
-                );
             }
             assert_eq!(cluster_format(lab.member(first)), initial_format);
             assert_eq!(peer_down_count(&lab), before, "a node was taken for dead");

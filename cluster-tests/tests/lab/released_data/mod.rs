@@ -4,6 +4,7 @@
 //! that starts shortly after the data was written, whatever today's date is.
 
 mod clusters;
+mod missing_members;
 mod single_nodes;
 mod stores;
 
