@@ -14,7 +14,7 @@ BUILD_PACKAGES := clang llvm libbpf-dev libelf-dev zlib1g-dev pkg-config gcc g++
 DEMO_PACKAGES := iproute2 iputils-ping nftables ethtool procps mount
 PYTHON_PACKAGES := python3 python3-venv
 LAB_PACKAGES := $(DEMO_PACKAGES) $(PYTHON_PACKAGES) iperf3 tcpdump curl openssl e2fsprogs wireguard-go wireguard-tools \
-  zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack jq
+  zbar-tools libfaketime iptables ipset busybox dnsmasq-base conntrack jq xz-utils
 BENCH_PACKAGES := etcd-server conntrackd keepalived openvswitch-switch tayga
 PACKAGES := $(LAB_PACKAGES)
 INSTALL := cluster-tests/setup-packages.sh

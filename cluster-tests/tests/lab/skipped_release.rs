@@ -147,7 +147,9 @@ fn node_restarted_too_early_is_safe_and_can_go_back() {
     assert_eq!(serde_json::from_str::<serde_json::Value>(&preview).unwrap()["unchanged"], true);
     assert_each_node_fails_over(&pair, [&skipped, &skipped]);
 
-    lab.members().for_each(|member| drop(member.terminate().unwrap()));
+    for member in lab.members() {
+        member.terminate().unwrap();
+    }
     lab.members().for_each(|member| member.spawn_binary(newest.clone()).unwrap());
     upgraded.wait_ready(&StopFlag::default()).unwrap();
     apply_policy_with_retry(upgraded, &policy("fourth"));
