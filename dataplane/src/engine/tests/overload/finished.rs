@@ -116,7 +116,7 @@ fn any_node_displaces_reset_connections() {
 }
 
 #[test]
-fn only_owner_displaces_udp_that_no_peer_forwards() {
+fn node_out_of_sync_displaces_only_udp_that_no_peer_forwards() {
     let mut c = overload_pair(&policy_with(""));
     for n in 0..900 {
         c.wait_ms(if n < 3 || n % 20 == 0 { 10 } else { 0 });
@@ -124,6 +124,10 @@ fn only_owner_displaces_udp_that_no_peer_forwards() {
         assert!(n != 1 || c.node(2).forwards(&query(0).reversed(), 0, 0, 0));
     }
     c.wait_ms(3_500);
+    for node in [1, 2] {
+        let view = ClusterLivenessView::new(incarnation_of(node), [1, 2].map(incarnation_of), [], 100);
+        c.node(node).engine.shard_state.set_cluster_view(Arc::new(view));
+    }
     assert_eq!(c.node(2).start_flow(&query(1_000)), Err(DropReason::FairShare));
     let lab = c.node(2);
     let replica =

@@ -1,6 +1,7 @@
 //! Tests for the sessions that a cluster member restores after a restart.
 
 use super::*;
+use crate::engine::tests::replica::incarnation_of;
 use crate::session::owner::{ClusterLivenessView, NodeIncarnation};
 use crate::session::replica::SessionRecord;
 use tidegate_rules::{AddressListSnapshot, AddressRanges};
@@ -18,6 +19,23 @@ fn restore(lab: &mut EngineLab, record: &SessionRecord) -> bool {
     lab.engine.shard_state.restore_session(record, lab.now)
 }
 
+/// Sends the restored sessions of `node` to its peer, as the resync after a restore does.
+fn hand_over(c: &mut EngineCluster, node: u16) {
+    let mut view = ClusterLivenessView::new(incarnation_of(node), [], [1, 2].map(incarnation_of), 100);
+    view.restart.owes_restored_sessions = true;
+    let lab = c.node(node);
+    let (state, mut records) = (&mut lab.engine.shard_state, Vec::new());
+    state.set_cluster_view(Arc::new(view));
+    state.scan_for_resync(0, u32::MAX, u64::MAX, &mut |slot| {
+        records.extend(state.replica_reader().session_record(slot, lab.now));
+    });
+    for record in records {
+        c.apply(node, 3 - node, &ReplicationRecord::Session(record));
+    }
+    c.heal();
+    c.replicate();
+}
+
 // Fails if a peer that is already in sync does not get the session, or if the session counts as translated
 // before its node joined the cluster.
 #[test]
@@ -27,7 +45,7 @@ fn running_peer_receives_restored_session() {
         let (mut c, record) = (overload_pair(&policy), saved(&policy, &flow));
         c.node(node).engine.shard_state.set_snat_port_blocks(crate::port_blocks::PortBlocks::NONE);
         assert!(restore(c.node(node), &record));
-        c.replicate();
+        hand_over(&mut c, node);
         let reply: Tuple = record.origin.nat_endpoints.unwrap().tuple(flow.protocol).reversed();
         assert_eq!(c.node(peer).send(&reply, ACK, 5001, 1001), (Verdict::Transmit(IN), flow.reversed()));
     }
@@ -73,7 +91,7 @@ fn second_file_revives_no_cleared_session() {
         }
         c.replicate();
         assert_eq!(restore(c.node(2), &record), !has_deletion);
-        c.replicate();
+        hand_over(&mut c, 2);
         assert!(c.node(1).sessions().is_empty() && c.node(2).sessions().is_empty());
     }
 }
@@ -115,7 +133,7 @@ fn restored_session_counts_from_its_next_packet() {
         for (resuming_node, opening_node) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
             let mut c = overload_pair(&policy);
             (100..103).for_each(|number| assert!(restore(c.node(1), &saved(&policy, &flow(number)))));
-            c.replicate();
+            hand_over(&mut c, 1);
             assert_eq!(c.node(resuming_node).send(&flow(100), ACK, 1001, 5001).0, Verdict::Transmit(IN));
             c.replicate();
             assert_eq!(c.node(opening_node).open_burst(flow), (2, DropReason::SourceLimit));

@@ -63,13 +63,16 @@ fn last_activity_is_replicated_within_seconds() {
     // and last-seen time of an idle session would then be lost with the node. Also fails if every pause sends
     // an update.
     let mut c = EngineCluster::with_policy(2, &short_udp_policy());
-    c.node(1).verdict(OUT, udp(true, 4000, 7777, 1));
+    // The first two packets are replicated at once.
+    for _ in 0..2 {
+        c.node(1).verdict(OUT, udp(true, 4000, 7777, 1));
+    }
     c.wait_ms(1_000);
-    for _ in 0..9 {
+    for _ in 0..8 {
         c.node(1).verdict(OUT, udp(true, 4000, 7777, 1));
     }
     c.wait_ms(3_000);
-    assert_eq!(c.node(2).only_session().directions[0].packets, 1, "it may go on yet");
+    assert_eq!(c.node(2).only_session().directions[0].packets, 2, "it may go on yet");
     c.wait_ms(3_000);
     assert_eq!(c.node(2).only_session().directions[0].packets, 10);
     let head_before = c.node(1).engine.shard_state.change_log_head();
