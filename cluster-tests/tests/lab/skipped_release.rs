@@ -93,6 +93,8 @@ fn assert_upgrade_stops(lab: &TestLab, node: u32, old_members: &[u32]) {
 
 fn assert_changes_are_refused(node: LabMember<'_>, old_member: &str) {
     assert!(has_condition(node, "cluster_format_too_old"));
+    // `status` queries all members, which must not make an old one close its connection.
+    wait_until("all members stay connected", || (0..10).all(|_| !has_condition(node, "member_disconnected")));
     let file = node.write_file("refused.toml", &policy("refused")).unwrap();
     let changes: [&[&str]; 3] = [
         &["policy", "apply", file.to_str().unwrap()],

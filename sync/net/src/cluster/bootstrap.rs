@@ -249,8 +249,7 @@ pub(crate) async fn open_existing_member(
 }
 
 /// Builds the provisional state that a node uses until its Raft log provides one: the member list, and no
-/// committed data. The cluster format is unknown, so that of the previous release is assumed. With a newer format,
-/// the node would reject members that run that release, and never receive the log.
+/// committed data. The cluster format is unknown, so that of the previous release is assumed.
 fn provisional_cluster_state(
     identity: &MemberIdentity,
     members: BTreeMap<NodeId, Member>,

@@ -8,6 +8,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId, Role};
+use tidegate_sync::format::Format;
 
 /// Allowance for network delay, added to the timeout that a request gives the peer.
 const NETWORK_DELAY_ALLOWANCE: Duration = Duration::from_millis(500);
@@ -137,9 +138,8 @@ pub(crate) async fn collect_status_reports(
 
 async fn collect_raft_faults(shared: &Arc<SharedMemberState>, time_limit: Duration) {
     let query = |id: NodeId| async move {
-        if id == shared.id {
-            return None;
-        }
+        // A member that is too old closes the connection when it gets a request that it does not know.
+        shared.peers.newest_supported_format(id).filter(|it| *it >= Format::PREVIOUS)?;
         match call_peer(shared, id, RpcRequest::GetRaftFault, time_limit).await {
             Ok(RpcResponse::RaftFault(fault)) => fault,
             _ => None,

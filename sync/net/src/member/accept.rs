@@ -153,10 +153,12 @@ pub(crate) fn negotiate_version(
     shared: &SharedMemberState,
     peer_versions: VersionRange,
 ) -> Result<u16, String> {
-    let (own, build, cluster_format) =
-        (shared.protocol_versions, &shared.options.build_string, shared.cluster_state.borrow().format);
+    let (own, build, state) =
+        (shared.protocol_versions, &shared.options.build_string, shared.cluster_state());
+    // A joining member has only a placeholder, at index 0, and must accept any leader to learn the real format.
+    let (cluster_format, is_format_known) = (state.format, state.applied_index > 0);
     match own.newest_common_version(peer_versions) {
-        Some(_) if peer_versions.newest_format() < cluster_format => Err(format!(
+        Some(_) if is_format_known && peer_versions.newest_format() < cluster_format => Err(format!(
             "cluster format version mismatch: the cluster uses version {cluster_format}, but the connecting node \
              only supports versions up to {}. Upgrade the connecting node to the release that node {} runs \
              ({build})",

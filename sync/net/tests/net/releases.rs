@@ -50,11 +50,34 @@ fn new_member_joins_cluster_of_previous_release() {
 
 #[test]
 fn cluster_below_previous_release_refuses_new_member() {
-    // Fails if the node is admitted. It would reject the older leader, and never receive a policy.
+    // Fails if the node is admitted, although it would refuse every change.
     let temp_dir = tempfile::tempdir().unwrap();
     let old_node = start_older_release_node(temp_dir.path(), Format(Format::PREVIOUS.0 - 1));
     let token = old_node.create_token(Role::Node);
     let error = TestNode::new(temp_dir.path(), "new").try_join("new", &token, TEST_TIMEOUT).unwrap_err();
     assert!(error.to_string().contains("Upgrade the node that runs the older release"), "{error}");
     assert_eq!(old_node.cluster().subscribe_state().borrow().members.len(), 2);
+}
+
+#[test]
+fn member_admitted_beside_older_leader_receives_the_log() {
+    // Fails if the new member rejects the leader because of the format that it assumes until it has the log.
+    let (temp_dir, format) = (tempfile::tempdir().unwrap(), Format(Format::PREVIOUS.0 - 1));
+    let mut leader = start_older_release_node(temp_dir.path(), format);
+    let restart = |node: &mut TestNode, protocol_versions| {
+        node.stop();
+        node.options.protocol_versions = protocol_versions;
+        node.open();
+        wait_until("it to lead", || node.is_leader());
+    };
+    let older_versions = leader.options.protocol_versions;
+    restart(&mut leader, VersionRange::default());
+    let issuer = TestNode::join(temp_dir.path(), "issuer", &leader.create_token(Role::Node));
+    wait_until("the policy at the issuer", || issuer.active_revision() == 1);
+    restart(&mut leader, older_versions);
+    wait_until("the issuer to follow", || issuer.cluster().health().has_quorum);
+    let mut token = issuer.create_token(Role::Witness);
+    token.addresses.clone_from(&issuer.cluster().subscribe_state().borrow().members[&NodeId(3)].addresses);
+    let witness = TestNode::join(temp_dir.path(), "w", &token);
+    wait_until("the policy at the witness", || witness.active_revision() == 1);
 }
