@@ -290,6 +290,8 @@ test-crates: setup-build setup-python
 	python3 -B -m doctest cluster-tests/vm/instructions.py
 	$(TEST) $(ROOTLESS_TESTS) -- --test-threads=$(WAITING_TEST_THREADS)
 
+# With an arena for each thread, the allocator keeps so much freed memory that a test would take it for a leak.
+test-kernel: export MALLOC_ARENA_MAX := 1
 test-kernel: setup-build
 	$(TEST) $(KERNEL_TESTS) -- $(SKIP_JUMBO)
 
