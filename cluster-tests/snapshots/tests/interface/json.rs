@@ -15,6 +15,7 @@ const OTHER_ROOTS: &[(&str, &str, &str)] = &[
     ("error response", "node/api", "ErrorBody"),
     ("GET /readyz response", "node/api", "HealthProbe"),
     ("GET /v1/sessions response, relayed", "node/api", "RawSessionListLine"),
+    ("GET /v1/status response of any release, cluster", "node/cli", "Cluster"),
     ("GET /v1/probe request", "node/probe", "ReportQuery"),
     ("GET /v1/probe response", "node/api", "ProbeReport"),
     ("cli probe server", "node/api", "ProbeServerStats"),
