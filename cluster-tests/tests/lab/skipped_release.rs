@@ -145,7 +145,11 @@ fn node_restarted_too_early_is_safe_and_can_go_back() {
     apply_on_old_node("third");
     wait_success(&skipped, upgraded, &["status", "--require", "redundant"]);
     let file = upgraded.write_file("third.toml", &policy("third")).unwrap();
-    let preview = wait_success(&skipped, upgraded, &["-o", "json", "policy", "diff", file.to_str().unwrap()]);
+    let preview = wait_success(
+        &skipped,
+        upgraded,
+        &["-o", "json", "policy", "apply", "--dry-run", file.to_str().unwrap()],
+    );
     assert_eq!(serde_json::from_str::<serde_json::Value>(&preview).unwrap()["unchanged"], true);
     assert_each_node_fails_over(&pair, [&skipped, &skipped]);
 
