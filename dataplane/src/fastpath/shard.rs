@@ -117,6 +117,7 @@ pub(crate) struct FastPathShard {
     forwarded_bytes_since_take: u64,
     traffic_by_port: Vec<PortTraffic>,
     pub(crate) one_sided_segments: u64,
+    pub(crate) sessions_refused_by_index: u64,
 }
 
 /// After the engine has had a receive backlog for this long, sessions are offloaded even if some of their
@@ -322,6 +323,9 @@ impl FastPathShard {
         }
         let flow = FastPathFlow::new(pre_nat, post_nat);
         let was_offloaded = self.is_offloaded(slot);
+        // Each packet repeats the attempt. A failed one leaves the entry closed, without a time.
+        let was_refused_by_index =
+            entry.generation() == 0 && entry.closed_at_ms() == 0 && entry.flow() == flow;
         if !was_offloaded {
             let in_grace_period = entry.generation() == 0
                 && self.now_ms.wrapping_sub(entry.closed_at_ms()) < ENTRY_REUSE_GRACE_MS;
@@ -340,6 +344,7 @@ impl FastPathShard {
         if !was_offloaded {
             if !memory.add_to_index(&flow, self.first_entry_number + slot.0) {
                 entry.close(0);
+                self.sessions_refused_by_index += u64::from(!was_refused_by_index);
                 return;
             }
             self.offloaded_bitmap[slot.0 as usize / 64] |= 1 << (slot.0 % 64);

@@ -33,6 +33,8 @@ pub struct EngineCounters {
     pub fastpath_one_sided_segments: u64,
     /// Sessions and replicas that were created while all fast-path entries were taken.
     pub sessions_without_fastpath_entry: u64,
+    /// Sessions that could not be offloaded, because their bucket in the fast path's index was full.
+    pub sessions_refused_by_fastpath_index: u64,
     /// TCP segments that were forwarded without updating the session: out-of-window segments while the
     /// sequence check is off, and any SYN, RST or ACK that is inconsistent with its connection.
     pub tcp_ignored_segments: u64,
@@ -109,6 +111,7 @@ impl EngineCounters {
             fastpath_bytes,
             fastpath_one_sided_segments,
             sessions_without_fastpath_entry,
+            sessions_refused_by_fastpath_index,
             tcp_ignored_segments,
             tcp_window_bounds_relearned,
             icmp_errors_sent,
@@ -146,6 +149,7 @@ impl EngineCounters {
         self.fastpath_bytes += fastpath_bytes;
         self.fastpath_one_sided_segments += fastpath_one_sided_segments;
         self.sessions_without_fastpath_entry += sessions_without_fastpath_entry;
+        self.sessions_refused_by_fastpath_index += sessions_refused_by_fastpath_index;
         self.tcp_ignored_segments += tcp_ignored_segments;
         self.tcp_window_bounds_relearned += tcp_window_bounds_relearned;
         self.icmp_errors_sent += icmp_errors_sent;

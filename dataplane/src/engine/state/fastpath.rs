@@ -47,6 +47,8 @@ impl ShardState {
         self.counters.fastpath_bytes += bytes;
         self.counters.fastpath_one_sided_segments = self.sessions.fastpath_shard().one_sided_segments;
         self.counters.sessions_without_fastpath_entry = self.sessions.inserts_beyond_preferred_slots();
+        self.counters.sessions_refused_by_fastpath_index =
+            self.sessions.fastpath_shard().sessions_refused_by_index;
     }
 
     /// Applies the TCP state changes of all sessions in which the fast path has recorded new handshake or FIN

@@ -75,6 +75,29 @@ fn fastpath_traffic_counts_towards_session() {
 }
 
 #[test]
+fn session_without_place_in_index_is_counted_once() {
+    // Fails if the session is not counted, is counted for each packet, or stays in the engine once there is room.
+    let mut fixture = FastPathLab::new();
+    let fill_index = |word| {
+        fixture
+            .fastpath
+            .flow_hash_index
+            .iter()
+            .for_each(|it| it.store(word, std::sync::atomic::Ordering::Relaxed));
+    };
+    for (word, exchanges) in [(u64::MAX, 3), (0, 1)] {
+        fill_index(word);
+        for _ in 0..exchanges {
+            assert_eq!(fixture.lab.verdict(OUT, udp(true, 4000, 53, 10)), Verdict::Transmit(IN));
+            assert_eq!(fixture.lab.verdict(IN, udp(false, 4000, 53, 10)), Verdict::Transmit(OUT));
+            fixture.lab.wait_ms(100);
+        }
+        assert_eq!(fixture.lab.engine.shard_state.counters().sessions_refused_by_fastpath_index, 1);
+    }
+    assert!(fixture.forward_on_fastpath(&flow_tuple(proto::UDP, 4000, 53)));
+}
+
+#[test]
 fn nat_sessions_match_their_arrival_tuples() {
     // Fails if a direction is not matched by the tuple that its packets arrive with, or is matched by another
     // tuple.

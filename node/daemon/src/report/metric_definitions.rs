@@ -115,6 +115,8 @@ metrics_by_topic! {
         express_sessions(worker);
         /// Sessions that cannot use the fast path, because all its entries were taken when they were created.
         express_full_sessions_total(worker);
+        /// Sessions that found no place in the fast path's index. A worker forwards them until there is one.
+        express_index_full_sessions_total(worker);
         /// Packets dropped, by drop reason.
         dropped_packets_total(reason);
         /// TCP segments that were forwarded but ignored by TCP state tracking, such as a SYN on an

@@ -392,6 +392,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             ("express_packets_total", counters.fastpath_packets),
             ("express_bytes_total", counters.fastpath_bytes),
             ("express_full_sessions_total", counters.sessions_without_fastpath_entry),
+            ("express_index_full_sessions_total", counters.sessions_refused_by_fastpath_index),
             ("tcp_ignored_segments_total", counters.tcp_ignored_segments),
             (
                 "tcp_relearned_segments_total",
