@@ -51,8 +51,14 @@ pub(crate) fn check_may_propose(shared: &SharedMemberState) -> Result<(), Propos
 
 pub(crate) fn format_lag(shared: &SharedMemberState, needed: Format) -> Option<FormatLag> {
     let state = shared.cluster_state();
-    (state.format < needed)
-        .then(|| FormatLag::new(state.format, needed, shared.peers.health(shared.id, &state)))
+    (state.format < needed).then(|| {
+        let peers = shared.peers.health(shared.id, &state).into_iter();
+        FormatLag::new(
+            state.format,
+            needed,
+            peers.map(|it| (it.name, it.newest_supported_format, it.software_build)),
+        )
+    })
 }
 
 pub(crate) async fn require_format(shared: &SharedMemberState, needed: Format) -> Result<(), ProposeError> {

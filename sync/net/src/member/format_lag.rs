@@ -1,6 +1,5 @@
 //! Explains why a cluster has not reached a format.
 
-use super::health::PeerHealth;
 use tidegate_sync::format::Format;
 
 /// The distance between the cluster's format and a newer one, with the members that cause it.
@@ -15,13 +14,18 @@ pub struct FormatLag {
 }
 
 impl FormatLag {
-    pub(crate) fn new(current: Format, needed: Format, peers: Vec<PeerHealth>) -> FormatLag {
+    /// Each of the `peers` has its name, and the newest format and the build that it has reported.
+    pub(crate) fn new(
+        current: Format,
+        needed: Format,
+        peers: impl Iterator<Item = (String, Option<Format>, Option<String>)>,
+    ) -> FormatLag {
         let mut lag = FormatLag { current, needed, older_members: Vec::new(), unheard_members: Vec::new() };
         for peer in peers {
-            match (peer.newest_supported_format, peer.software_build) {
-                (Some(supported), _) if supported >= needed => {}
-                (Some(_), Some(build)) => lag.older_members.push((peer.name, build)),
-                _ => lag.unheard_members.push(peer.name),
+            match peer {
+                (_, Some(supported), _) if supported >= needed => {}
+                (name, Some(_), Some(build)) => lag.older_members.push((name, build)),
+                (name, ..) => lag.unheard_members.push(name),
             }
         }
         lag
