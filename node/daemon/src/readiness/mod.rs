@@ -64,6 +64,7 @@ pub(crate) async fn monitor_readiness(node: Arc<Node>) {
             return std::future::pending().await;
         }
         let mut checker = ReadinessChecker::default();
+        checker.protect_remembered_peers(&node).await;
         let mut file = run_blocking(|| RuleRoutesFile::load(&node.core.config.cluster.state_directory));
         checker.comparator.route_history.restore(file.routes.clone());
         while node.core.membership.cluster().is_some() {
@@ -97,6 +98,13 @@ struct ReadinessChecker {
 }
 
 impl ReadinessChecker {
+    /// Closes the services of the peers from before a restart, because the first query waits for a peer that is stopped.
+    async fn protect_remembered_peers(&mut self, node: &Node) {
+        let peer_ids: Vec<u16> = node.other_forwarding_nodes().iter().map(|other| other.id).collect();
+        let access = node.zone_services_status.update_peer_access(&node.core, &peer_ids, &BTreeMap::new());
+        self.apply_peer_addresses(node, (BTreeSet::new(), access)).await;
+    }
+
     /// Queries the other members and publishes this node's readiness issues. Returns the delay until the next
     /// check.
     async fn compare_and_publish_issues(&mut self, node: &Arc<Node>) -> Duration {
