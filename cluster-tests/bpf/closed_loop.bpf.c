@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //
 // The hosts of src/bench/closed_loop. The server reflects each UDP frame, and the client turns the reply into a request
-// of the next flow. The payload must be zero. A NAT64 client only reflects the reply, so each frame keeps its flow.
+// of the next flow. The payload must be zero. Both hosts only reflect an IPv6 frame, so it keeps its flow.
 #include "frames.h"
 #include <linux/ipv6.h>
 #include <linux/udp.h>
@@ -9,7 +9,7 @@
 const volatile __u32 CLIENT_BASE = 0, SERVER = 0, SERVER_PORT = 0, FLOWS = 1, SETUP_PASSES = 0;
 
 // Must match src/bench/closed_loop/ring.rs. The client collects the frames once REQUESTS has reached LIMIT.
-enum { LIMIT, REQUESTS, COLLECTED, HAS_NEW_FLOWS, VARIABLES };
+enum { LIMIT, REQUESTS, COLLECTED, HAS_NEW_FLOWS, OMITS_CHECKSUMS, VARIABLES };
 
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);
@@ -64,6 +64,25 @@ static __always_inline struct udp_frame *turn_around(struct xdp_md *ctx)
 	return frame;
 }
 
+// Turns a UDP frame of IPv6 into its reply. Returns 0 for any other frame.
+static __always_inline int reflect_ipv6(struct xdp_md *ctx)
+{
+	struct udp6_frame *frame = (void *)(long)ctx->data, received;
+
+	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IPV6) ||
+	    frame->ip.nexthdr != IPPROTO_UDP)
+		return 0;
+	received = *frame;
+	__builtin_memcpy(frame->eth.h_dest, received.eth.h_source, ETH_ALEN);
+	__builtin_memcpy(frame->eth.h_source, received.eth.h_dest, ETH_ALEN);
+	frame->ip.hop_limit = IPDEFTTL;
+	frame->ip.saddr = received.ip.daddr;
+	frame->ip.daddr = received.ip.saddr;
+	frame->udp.source = received.udp.dest;
+	frame->udp.dest = received.udp.source;
+	return 1;
+}
+
 // The first passes establish the flows in order, which is therefore the order of their slots. Later requests pick
 // flows at random, so that no prefetcher can follow.
 static __always_inline __u32 flow_of(__u64 request)
@@ -75,15 +94,15 @@ static __always_inline __u32 flow_of(__u64 request)
 	return ((mixed ^ mixed >> 32) * 0xd6e8feb86659fd93 >> 32) * FLOWS >> 32;
 }
 
-SEC("xdp")
+SEC("xdp.frags")
 int client(struct xdp_md *ctx)
 {
 	__u64 *limit = variable(LIMIT), *requests = variable(REQUESTS), *collected = variable(COLLECTED);
-	__u64 *has_new_flows = variable(HAS_NEW_FLOWS);
+	__u64 *has_new_flows = variable(HAS_NEW_FLOWS), *omits_checksums = variable(OMITS_CHECKSUMS);
 	struct udp_frame *frame = turn_around(ctx);
 	__u32 flow, source, port, length, pseudo_sum;
 
-	if (!frame || !limit || !requests || !collected || !has_new_flows)
+	if ((!frame && !reflect_ipv6(ctx)) || !limit || !requests || !collected || !has_new_flows || !omits_checksums)
 		return XDP_PASS;
 	if (*requests >= *limit) {
 		++*collected;
@@ -91,6 +110,8 @@ int client(struct xdp_md *ctx)
 	}
 	flow = *has_new_flows ? *requests : flow_of(*requests);
 	++*requests;
+	if (!frame)
+		return send_back(ctx);
 	source = CLIENT_BASE + (flow >> PORT_BITS);
 	port = FIRST_PORT + flow % (1 << PORT_BITS);
 	length = bpf_ntohs(frame->udp.len);
@@ -108,41 +129,18 @@ int client(struct xdp_md *ctx)
 	frame->udp.source = bpf_htons(port);
 	frame->udp.dest = bpf_htons(SERVER_PORT);
 	frame->udp.check = bpf_htons(fold(pseudo_sum + port + SERVER_PORT + length)) ?: 0xffff;
+	if (*omits_checksums)
+		frame->udp.check = 0;
 	return send_back(ctx);
 }
 
-SEC("xdp")
-int nat64_client(struct xdp_md *ctx)
-{
-	__u64 *limit = variable(LIMIT), *requests = variable(REQUESTS), *collected = variable(COLLECTED);
-	struct udp6_frame *frame = (void *)(long)ctx->data, reply;
-
-	if ((void *)(frame + 1) > (void *)(long)ctx->data_end || frame->eth.h_proto != bpf_htons(ETH_P_IPV6) ||
-	    frame->ip.nexthdr != IPPROTO_UDP || !limit || !requests || !collected)
-		return XDP_PASS;
-	if (*requests >= *limit) {
-		++*collected;
-		return XDP_DROP;
-	}
-	++*requests;
-	reply = *frame;
-	__builtin_memcpy(frame->eth.h_dest, reply.eth.h_source, ETH_ALEN);
-	__builtin_memcpy(frame->eth.h_source, reply.eth.h_dest, ETH_ALEN);
-	frame->ip.hop_limit = IPDEFTTL;
-	frame->ip.saddr = reply.ip.daddr;
-	frame->ip.daddr = reply.ip.saddr;
-	frame->udp.source = reply.udp.dest;
-	frame->udp.dest = reply.udp.source;
-	return send_back(ctx);
-}
-
-SEC("xdp")
+SEC("xdp.frags")
 int server(struct xdp_md *ctx)
 {
 	struct udp_frame *frame = turn_around(ctx), request;
 
 	if (!frame)
-		return XDP_PASS;
+		return reflect_ipv6(ctx) ? send_back(ctx) : XDP_PASS;
 	request = *frame;
 	frame->ip.saddr = request.ip.daddr;
 	frame->ip.daddr = request.ip.saddr;

@@ -79,7 +79,7 @@ enum LabCommand {
     },
     /// Print the instruction counts of `make bench-instructions` as JSON, in its emulated machine.
     #[command(hide = true)]
-    CountInstructions,
+    CountInstructions(bench::instructions::Selection),
     /// Run every drill in a new lab with traffic, and write target/drill/summary.json.
     ///
     /// Exits with 0 only if every drill passes or, with --controls, if every drill fails.
@@ -256,8 +256,8 @@ fn main() -> ExitCode {
         LabCommand::Bench { quick, only } => {
             StopFlag::on_signals().and_then(|stop| bench::run(quick, &only, &stop))
         }
-        LabCommand::CountInstructions => StopFlag::on_signals()
-            .and_then(|stop| bench::instructions::run(&stop))
+        LabCommand::CountInstructions(selection) => StopFlag::on_signals()
+            .and_then(|stop| bench::instructions::run(&selection, &stop))
             .and_then(|counts| print_line(&serde_json::json!(counts).to_string())),
         LabCommand::Drill { only, controls: negative_controls, ecmp } => StopFlag::on_signals()
             .and_then(|stop| drills::run_all(&drills::DrillOptions { only, negative_controls, ecmp }, &stop)),

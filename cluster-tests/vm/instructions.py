@@ -1,11 +1,16 @@
 #!/usr/bin/env python3
-"""Usage: instructions.py BASELINE. Counts instructions in an emulated machine, and compares them with a recorded run.
+"""Counts instructions in an emulated machine.
 
-`make bench-instructions` runs this script. It writes target/bench/instructions.json, which can serve as a baseline.
+  instructions.py BASELINE                                   compares all counts with a recorded run
+  instructions.py [--load NAME]... [--forwarder NAME]...     only prints some counts; the names are those of the JSON
+
+`make bench-instructions` runs the first form. It writes target/bench/instructions.json, which can serve as a baseline.
+TIDEGATE_BIN names another daemon than that of target/release.
 """
 
 import json
 import os
+import shlex
 import subprocess
 import sys
 import tempfile
@@ -13,12 +18,20 @@ from pathlib import Path
 from typing import TypedDict
 
 ROOT: Path = Path(__file__).resolve().parents[2]
+OWN_DAEMON: Path = ROOT / "target/release/tidegate"
+DAEMON: Path = Path(os.environ.get("TIDEGATE_BIN", OWN_DAEMON)).absolute()
 KERNEL: str = "trixie"
 TOLERANCE: float = 1.03
 LOADS: dict[str, str] = {
     "udp": "UDP packet",
+    "udp_imix": "UDP packet, IMIX",
+    "udp_1514": "UDP packet, 1,514 bytes",
+    "udp_jumbo": "UDP packet, 9,014 bytes",
     "udp_nat": "UDP packet with NAT",
+    "nat64": "NAT64, IMIX",
+    "nptv6": "NPTv6, IMIX",
     "new_flow": "New UDP flow",
+    "tcp_segment_at_node": "TCP segment",
     "tcp_segment": "TCP segment, with the hosts",
     "connection": "TCP connection, with the hosts",
     "idle": "Idle second",
@@ -49,10 +62,10 @@ def output_of(*command: str) -> str:
     return subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 
 
-def measure(daemon: Path, commit: str) -> Run:
+def measure(daemon: Path, commit: str, *selection: str) -> Run:
     with tempfile.TemporaryDirectory() as directory:
         script, result = Path(directory, "count.sh"), Path(directory, "result")
-        script.write_text("{ uname -r && tidegate-lab count-instructions; } >/payload/result\n")
+        script.write_text(f"{{ uname -r && tidegate-lab count-instructions {shlex.join(selection)}; }} >/payload/result\n")
         settings = ["VM_COUNTS=1", "VM_NICS=", "VM_LIMIT_S=3000", f"VM_RESULT={result}", f"TIDEGATE_BIN={daemon}"]
         as_root = ["sudo"] if os.getuid() else []
         subprocess.run([*as_root, "env", *settings, ROOT / "cluster-tests/vm/run.sh", KERNEL, script], check=True)
@@ -74,24 +87,26 @@ def measure_commit(commit: str) -> Run:
 def table(counts: Counts) -> str:
     rows = [["Instructions", *FORWARDERS.values()], ["---", *["---:"] * len(FORWARDERS)]]
     for load, label in LOADS.items():
-        rows.append([label, *(f"{counts[load][name]:,.0f}" if name in counts[load] else "" for name in FORWARDERS)])
+        if row := counts.get(load):
+            rows.append([label, *(f"{row[name]:,.0f}" if name in row else "" for name in FORWARDERS)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
 def changes(before: Counts, after: Counts) -> dict[str, float]:
     """Returns the factor by which each of Tidegate's rows has grown against its bare redirect.
 
-    A bare redirect has no NAT, so `udp` stands in. An idle daemon has nothing to compare with.
+    `udp` stands in where a bare redirect was not measured. Omits the idle daemon, and loads that `before` lacks.
     """
 
     def ratio(counts: Counts, load: str, forwarder: str) -> float:
-        return counts[load][forwarder] / counts[load.removesuffix("_nat")][BARE_REDIRECTS[forwarder]]
+        bare = BARE_REDIRECTS[forwarder]
+        return counts[load][forwarder] / counts[load].get(bare, counts["udp"][bare])
 
     return {
         f"{label}, {FORWARDERS[forwarder]}": ratio(after, load, forwarder) / ratio(before, load, forwarder)
         for load, label in LOADS.items()
         for forwarder in BARE_REDIRECTS
-        if load != "idle"
+        if load != "idle" and load in before
     }
 
 
@@ -102,6 +117,8 @@ def worsened(before: Counts, after: Counts) -> list[str]:
     >>> worsened(before, {**before, "udp_nat": {"tidegate": 102.0, "tc_mode": 104.0}})
     ['UDP packet with NAT, TC mode']
     >>> worsened(before, {**before, "connection": dict.fromkeys(FORWARDERS, 110.0)})
+    []
+    >>> worsened({"udp": before["udp"]}, {**before, "nat64": {"tidegate": 900.0, "tc_mode": 900.0}})
     []
     """
     return [row for row, factor in changes(before, after).items() if factor >= TOLERANCE]
@@ -114,7 +131,8 @@ def main(baseline_path: Path) -> str | None:
         commit, versions, _ = baseline["commit"], baseline["versions"], baseline["counts"]
     except (OSError, ValueError, KeyError, TypeError) as error:
         return f"cannot read {baseline_path} ({error!r}); BASELINE must name a copy of target/bench/instructions.json"
-    run = measure(ROOT / "target/release/tidegate", output_of("git", "describe", "--always", "--dirty", "--exclude=*"))
+    own_commit = output_of("git", "describe", "--always", "--dirty", "--exclude=*")
+    run = measure(DAEMON, own_commit if DAEMON == OWN_DAEMON else "unknown-dirty")
     report = ROOT / "target/bench/instructions.json"
     report.parent.mkdir(exist_ok=True)
     report.write_text(json.dumps(run, indent=2) + "\n")
@@ -133,6 +151,9 @@ def main(baseline_path: Path) -> str | None:
 
 if __name__ == "__main__":
     try:
-        sys.exit(main(Path(sys.argv[1])) if len(sys.argv) == 2 else __doc__)
+        if len(sys.argv) > 2:
+            print(table(measure(DAEMON, "", *sys.argv[1:])["counts"]))
+        else:
+            sys.exit(main(Path(sys.argv[1])) if len(sys.argv) == 2 else __doc__)
     except subprocess.CalledProcessError as failure:
         sys.exit(str(failure))

@@ -19,6 +19,7 @@ use crate::sys::{Netns, ProgramOutput, StopFlag, read_file, run_in};
 pub(super) const LONG_TIMEOUTS_TOML: &str = "\n[timeouts]\nudp = 3600\n";
 /// The CPU that runs the forwarder.
 pub const FORWARDER_CPU: usize = 1;
+pub(super) const ETHERNET_MTU: u32 = 1_500;
 /// Client addresses of the generator's flows.
 pub(super) const CLIENT_PREFIX: &str = "10.82.0.0/15";
 /// The number of sessions that unrelated packets may create right after a flush.
@@ -96,17 +97,18 @@ impl ForwarderLab {
         capacity: u32,
         stop: &StopFlag,
     ) -> Result<ForwarderLab, LabError> {
-        ForwarderLab::start_with_policy(kind, capacity, "", stop)
+        ForwarderLab::start_with(kind, capacity, "", ETHERNET_MTU, stop)
     }
 
-    /// Creates the lab and appends `extra_policy` to Tidegate's policy. Other forwarders ignore it.
-    pub(super) fn start_with_policy(
+    /// Creates the lab with `mtu` on its links, and appends `extra_policy` to Tidegate's policy. Other forwarders ignore it.
+    pub(super) fn start_with(
         kind: ForwarderKind,
         capacity: u32,
         extra_policy: &str,
+        mtu: u32,
         stop: &StopFlag,
     ) -> Result<ForwarderLab, LabError> {
-        let lab: Lab = start_lab(kind, capacity, extra_policy, stop)?;
+        let lab: Lab = start_lab(kind, capacity, extra_policy, mtu, stop)?;
         let node: Netns = lab.node();
         let mut forwarder: ForwarderLab = ForwarderLab {
             kind,
@@ -148,7 +150,7 @@ impl ForwarderLab {
     }
 
     /// Makes a forwarder in the kernel's stack receive as it would from a NIC: with GRO, on the CPU that has the frame,
-    /// and without verifying checksums.
+    /// and without conntrack's own verification of checksums.
     pub(super) fn receive_like_a_nic(&mut self) -> Result<(), LabError> {
         match self.kind {
             ForwarderKind::Conntrack | ForwarderKind::Flowtable => {
@@ -271,6 +273,7 @@ fn start_lab(
     kind: ForwarderKind,
     capacity: u32,
     extra_policy: &str,
+    mtu: u32,
     stop: &StopFlag,
 ) -> Result<Lab, LabError> {
     let forwarder = match kind {
@@ -288,6 +291,7 @@ fn start_lab(
     let spec = LabSpec {
         forwarder,
         capacity,
+        mtu,
         // The sinks' XDP programs would make the node choose native XDP.
         extra_port_config: if kind == ForwarderKind::TcMode { "hook = \"tc\"\n" } else { "" },
         cpus: Some(vec![forwarder_cpu() as u32]),

@@ -17,6 +17,7 @@ pub mod nat64;
 mod nat64_lab;
 mod netfilter;
 pub mod new_flows;
+mod nptv6_lab;
 mod ovs;
 pub mod policy_apply;
 pub mod policy_commit;

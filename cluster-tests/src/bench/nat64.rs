@@ -3,7 +3,7 @@
 //! The baseline is Tayga, a stateless translator on a TUN interface. The kernel adds connection tracking and source
 //! NAT, so that both sides do the same job.
 
-use super::closed_loop::{self, CIRCULATING_FRAMES, Rates, RingLoad, SMALL, lower_row};
+use super::closed_loop::{self, CIRCULATING_FRAMES, Ipv6Translation, Rates, RingLoad, SMALL, lower_row};
 use super::nat64_lab::{SERVER, enable};
 use super::report::BenchRow;
 use super::testbed::ForwarderKind::{Conntrack, TcMode, Tidegate};
@@ -21,9 +21,10 @@ const PACKET_RATE_TARGET: f64 = 2.0;
 pub fn run(scale: &BenchScale, stop: &StopFlag, progress: &mut dyn FnMut(&str)) -> BenchResult {
     let mut rows: Vec<BenchRow> = Vec::new();
     // The larger packets have 1,500 bytes in IPv6.
-    for (case, frame_len) in [("small packets", SMALL.frame_len), ("large packets", 1_494)] {
-        let native: RingLoad = RingLoad { flows: CIRCULATING_FRAMES as u32, frame_len, ..SMALL };
-        let (nat64, nat44) = (RingLoad { has_nat64: true, ..native }, RingLoad { has_nat: true, ..native });
+    for (case, frame_lens) in [("small packets", SMALL.frame_lens), ("large packets", &[1_494])] {
+        let native: RingLoad = RingLoad { flows: CIRCULATING_FRAMES as u32, frame_lens, ..SMALL };
+        let nat64: RingLoad = RingLoad { ipv6: Some(Ipv6Translation::Nat64), ..native };
+        let nat44: RingLoad = RingLoad { has_nat: true, ..native };
         let forwarders = [(Tidegate, nat64), (Conntrack, nat64), (TcMode, nat64), (Tidegate, nat44)];
         let rates: Rates = closed_loop::measure(forwarders, scale, stop, &mut |text| {
             progress(&format!("{NAME} {case}: {text}"))

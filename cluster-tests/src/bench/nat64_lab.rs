@@ -25,7 +25,9 @@ pub(super) fn enable(lab: &Lab, stop: &StopFlag) -> Result<Option<ChildGuard>, L
         let entry: String = format!(
             "[[nat64]]\nname = \"lan\"\nfrom = \"outside\"\nprefix = \"{PREFIX}\"\naddress = \"shared\"\n"
         );
-        write_file(&node.policy_path, &(read_file(&node.policy_path)? + SNAT_POLICY_TOML + &entry))?;
+        let policy: String = read_file(&node.policy_path)?;
+        let pool: &str = if policy.contains(SNAT_POLICY_TOML) { "" } else { SNAT_POLICY_TOML };
+        write_file(&node.policy_path, &(policy + pool + &entry))?;
         lab.json(&["policy", "reload"])?;
         None
     } else {

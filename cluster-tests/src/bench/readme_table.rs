@@ -6,9 +6,11 @@ use super::report::{BenchReport, BenchRow, BetterWhen, format_ratio};
 pub const SELECTION: &str = "readme";
 
 /// The rows of the README's table: benchmark name, case, label and mode.
-const README_ROWS: [[&str; 4]; 12] = [
+const README_ROWS: [[&str; 4]; 14] = [
     ["closed_loop", "1k", "Packets per CPU second, 1,000 flows", "XDP"],
     ["closed_loop", "1k, TC mode", "Packets per CPU second, 1,000 flows", "TC"],
+    ["closed_loop", "1k, IMIX", "Packets per CPU second, 1,000 flows, IMIX", "XDP"],
+    ["closed_loop", "1k, IMIX, TC mode", "Packets per CPU second, 1,000 flows, IMIX", "TC"],
     ["closed_loop", "1M scattered", "Packets per CPU second, a million flows", "XDP"],
     ["forward_new_flows", "each packet", "New UDP flows per second", "XDP"],
     ["forward_new_flows", "TC mode", "New UDP flows per second", "TC"],

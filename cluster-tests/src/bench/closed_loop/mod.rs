@@ -9,7 +9,7 @@
 mod ring;
 
 pub(super) use ring::CIRCULATING_FRAMES;
-pub use ring::{Ring, RingLoad};
+pub use ring::{IMIX, Ipv6Translation, Ring, RingLoad};
 
 use super::report::{BenchMethod, BenchRow, BenchRun, BetterWhen};
 use super::testbed::{FORWARDER_CPU, ForwarderKind, GENERATOR_CPU};
@@ -23,14 +23,15 @@ const FORWARDER_COUNT: usize = 4;
 /// The target for the ratio of a node with a virtual MAC address to one without.
 const VIRTUAL_MAC_TARGET: f64 = 0.9;
 pub(super) const SMALL: RingLoad =
-    RingLoad { flows: 1_000, frame_len: 60, has_nat: false, has_nat64: false, has_virtual_mac: false };
+    RingLoad { flows: 1_000, frame_lens: &[60], has_nat: false, ipv6: None, has_virtual_mac: false };
 /// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
-const CASES: [(&str, RingLoad, Option<f64>); 5] = [
+const CASES: [(&str, RingLoad, Option<f64>); 6] = [
     ("1k", SMALL, Some(4.5)),
     ("1k, virtual MAC", RingLoad { has_virtual_mac: true, ..SMALL }, None),
     ("1M scattered", RingLoad { flows: 1_000_000, ..SMALL }, Some(3.0)),
     ("1k, NAT", RingLoad { has_nat: true, ..SMALL }, None),
-    ("1k, 1514 bytes", RingLoad { frame_len: 1_514, ..SMALL }, Some(3.0)),
+    ("1k, IMIX", RingLoad { frame_lens: IMIX, ..SMALL }, None),
+    ("1k, 1514 bytes", RingLoad { frame_lens: &[1_514], ..SMALL }, Some(3.0)),
 ];
 const PLACEMENTS: [(usize, &str); 2] =
     [(FORWARDER_CPU, "CPU 1: forwarder and hosts"), (GENERATOR_CPU, "CPU 0: hosts; CPU 1: forwarder")];

@@ -8,14 +8,14 @@ use aya::{Ebpf, EbpfLoader};
 use crate::LabError;
 use crate::bench::cpu::{ThreadSnapshot, ThreadTimes, find_ksoftirqd, pin_process};
 use crate::bench::forwarder_lab::{
-    FORWARDER_CPU, ForwarderKind, ForwarderLab, forwarder_cpu, has_one_cpu, run_script,
+    ETHERNET_MTU, FORWARDER_CPU, ForwarderKind, ForwarderLab, forwarder_cpu, has_one_cpu, run_script,
 };
 use crate::bench::frames::{BenchFlows, attach_xdp, bpf_error, interface_mac, missing_symbol_error};
-use crate::bench::nat64_lab;
 use crate::bench::netfilter::add_nft_rules;
 use crate::bench::receive_thread::ReceiveThread;
 use crate::bench::testbed::{NFT_SNAT_RULES, SNAT_POLICY_TOML};
 use crate::bench::tunnels::testbed::ChildGuard;
+use crate::bench::{nat64_lab, nptv6_lab};
 use crate::lab::{Lab, VIRTUAL_GROUP_TOML, VIRTUAL_MAC, VIRTUAL_MAC_TOML};
 use crate::sys::StopFlag;
 use crate::traffic::PacketSocket;
@@ -26,23 +26,38 @@ const LIMIT: u32 = 0;
 const REQUESTS: u32 = 1;
 const COLLECTED: u32 = 2;
 const HAS_NEW_FLOWS: u32 = 3;
+const OMITS_CHECKSUMS: u32 = 4;
 /// A veth queue has 256 slots, so the test bed cannot lose a frame.
 pub(in crate::bench) const CIRCULATING_FRAMES: u64 = 240;
 /// The exchanges after which a flow is on the fast path.
 const SETUP_PASSES: u32 = 4;
+const ETHERNET_HEADER_LEN: usize = 14;
 const HEADERS_LEN: usize = 42;
+/// The longest UDP payload that fits into an IPv6 packet of 1,500 bytes.
+const IPV6_PAYLOAD_LEN_MAX: usize = 1_452;
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const SETUP_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// The frame lengths of the simple IMIX (7:4:1), without the frame check sequence.
+pub const IMIX: &[usize] = &[60, 590, 60, 590, 60, 1_514, 60, 590, 60, 590, 60, 60];
+
+/// What the node does with the packets of an IPv6 client.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Ipv6Translation {
+    /// The kernel forwards through Tayga.
+    Nat64,
+    Nptv6,
+}
+
 #[derive(Clone, Copy)]
 pub struct RingLoad {
     pub flows: u32,
-    /// With NAT64, this is the length on the server's side.
-    pub frame_len: usize,
+    /// The lengths that the frames have in turn, in IPv4. IPv6 frames carry the same payload, as far as it fits.
+    pub frame_lens: &'static [usize],
     pub has_nat: bool,
-    /// True if the client uses IPv6. Each circulating frame is then one flow, and the kernel forwards through Tayga.
-    pub has_nat64: bool,
+    /// Set if the client uses IPv6. Each circulating frame is then one flow.
+    pub ipv6: Option<Ipv6Translation>,
     /// True if the hosts send to a virtual MAC address where the forwarder is Tidegate.
     pub has_virtual_mac: bool,
 }
@@ -56,7 +71,7 @@ pub struct Ring {
     host_pids: Vec<i32>,
     /// The processes whose CPU time counts.
     node_pids: Vec<i32>,
-    _tayga: Option<ChildGuard>,
+    tayga: Option<ChildGuard>,
     forwarder: ForwarderLab,
 }
 
@@ -79,7 +94,9 @@ impl Ring {
         if has_virtual_mac {
             policy += &format!("{VIRTUAL_GROUP_TOML}{VIRTUAL_MAC_TOML}");
         }
-        let mut forwarder = ForwarderLab::start_with_policy(kind, capacity, &policy, stop)?;
+        let packet_lens = load.frame_lens.iter().map(|frame_len| (frame_len - ETHERNET_HEADER_LEN) as u32);
+        let mtu: u32 = packet_lens.fold(ETHERNET_MTU, u32::max);
+        let mut forwarder = ForwarderLab::start_with(kind, capacity, &policy, mtu, stop)?;
         if has_virtual_mac {
             run_script(
                 &forwarder.lab().client(),
@@ -97,12 +114,6 @@ impl Ring {
             _ => node_pids.push(forwarder.lab_mut().daemon()?.process().pid),
         }
         let lab = forwarder.lab();
-        let tayga: Option<ChildGuard> = if load.has_nat64 { nat64_lab::enable(lab, stop)? } else { None };
-        if let Some(tayga) = &tayga {
-            let pid: i32 = tayga.process()?.pid;
-            pin_process(pid, forwarder_cpu())?;
-            node_pids.push(pid);
-        }
         let mut hosts = attach_hosts(lab, RingLoad { has_virtual_mac, ..load })?;
         let mut host_pids = Vec::new();
         for (host, port) in [(lab.client(), "outside"), (lab.server(), "inside")] {
@@ -110,24 +121,48 @@ impl Ring {
             node_pids.push(ReceiveThread::start(&node, port)?.pid);
         }
         let injector = PacketSocket::open_sender(&node, "outside")?;
-        let frames: Vec<Vec<u8>> =
-            first_replies([injector.mac(), interface_mac(&lab.client(), "eth0")?], load)?;
         let variables = hosts.take_map("variables").ok_or_else(|| missing_symbol_error("variables"))?;
         let variables = variables.try_into().map_err(bpf_error)?;
         let mut ring = Ring {
             _hosts: hosts,
             variables,
             injector,
-            frames,
+            frames: Vec::new(),
             host_pids,
             node_pids,
-            _tayga: tayga,
+            tayga: None,
             forwarder,
         };
-        if kind.has_sessions() {
-            ring.establish_flows(load.flows.into(), stop)?;
-        }
+        ring.set_load(load, stop)?;
         Ok(ring)
+    }
+
+    /// Changes the frames' lengths and their IP version, and establishes the flows. The MTU, source NAT and the IPv4 flows
+    /// remain those of the first load. Each [`Ipv6Translation`] can be set only once.
+    pub(in crate::bench) fn set_load(&mut self, load: RingLoad, stop: &StopFlag) -> Result<(), LabError> {
+        match load.ipv6 {
+            Some(Ipv6Translation::Nat64) => {
+                self.tayga = nat64_lab::enable(self.lab(), stop)?;
+                if let Some(tayga) = &self.tayga {
+                    let pid: i32 = tayga.process()?.pid;
+                    pin_process(pid, forwarder_cpu())?;
+                    self.node_pids.push(pid);
+                }
+            }
+            Some(Ipv6Translation::Nptv6) => nptv6_lab::enable(self.lab(), stop)?,
+            None => {}
+        }
+        self.frames =
+            first_replies([self.injector.mac(), interface_mac(&self.lab().client(), "eth0")?], load)?;
+        if self.forwarder.kind().has_sessions() {
+            self.establish_flows(load.flows.into(), stop)?;
+        }
+        Ok(())
+    }
+
+    /// Sets whether IPv4 frames are sent without a UDP checksum.
+    pub(in crate::bench) fn set_omits_checksums(&mut self, omits_checksums: bool) -> Result<(), LabError> {
+        self.variables.set(OMITS_CHECKSUMS, u64::from(omits_checksums), 0).map_err(bpf_error)
     }
 
     pub fn lab(&self) -> &Lab {
@@ -176,7 +211,7 @@ impl Ring {
     }
 
     fn establish_flows(&mut self, flows: u64, stop: &StopFlag) -> Result<(), LabError> {
-        let requests: u64 = u64::from(SETUP_PASSES) * flows;
+        let requests: u64 = self.read(REQUESTS)? + u64::from(SETUP_PASSES) * flows;
         self.circulate(u64::MAX, |ring| ring.wait_for(REQUESTS, requests, SETUP_TIMEOUT, stop), stop)?;
         self.require_sessions(flows)
     }
@@ -244,19 +279,25 @@ impl Ring {
 
 /// Returns the frames that the client turns into its first requests.
 fn first_replies([source, destination]: [[u8; 6]; 2], load: RingLoad) -> Result<Vec<Vec<u8>>, LabError> {
-    let build = |number: u64| {
+    let build = |(number, frame_len): (u64, &usize)| {
         let (link, mut frame) = (etherparse::PacketBuilder::ethernet2(source, destination), Vec::new());
-        let ip = match load.has_nat64 {
-            true => link.ipv6(nat64_lab::SERVER.octets(), nat64_lab::CLIENT.octets(), 1),
-            false => link.ipv4([0; 4], [0; 4], 1),
+        let ip = match load.ipv6 {
+            Some(Ipv6Translation::Nat64) => {
+                link.ipv6(nat64_lab::SERVER.octets(), nat64_lab::CLIENT.octets(), 1)
+            }
+            Some(Ipv6Translation::Nptv6) => {
+                link.ipv6(nptv6_lab::SERVER.octets(), nptv6_lab::CLIENT.octets(), 1)
+            }
+            None => link.ipv4([0; 4], [0; 4], 1),
         };
+        let payload_len_max: usize = if load.ipv6.is_some() { IPV6_PAYLOAD_LEN_MAX } else { usize::MAX };
         let flows: BenchFlows = BenchFlows::through_lab(load.flows);
         ip.udp(flows.server_port, flows.client_endpoint(number as u32).1)
-            .write(&mut frame, &vec![0; load.frame_len - HEADERS_LEN])
+            .write(&mut frame, &vec![0; payload_len_max.min(frame_len - HEADERS_LEN)])
             .map_err(|error| LabError::CheckFailed(format!("cannot build a frame: {error}")))?;
         Ok(frame)
     };
-    (0..CIRCULATING_FRAMES).map(build).collect()
+    (0..CIRCULATING_FRAMES).zip(load.frame_lens.iter().cycle()).map(build).collect()
 }
 
 fn attach_hosts(lab: &Lab, load: RingLoad) -> Result<Ebpf, LabError> {
@@ -272,8 +313,23 @@ fn attach_hosts(lab: &Lab, load: RingLoad) -> Result<Ebpf, LabError> {
         .override_global("REDIRECTS", &u32::from(has_one_cpu()), true)
         .load(BPF_OBJECT)
         .map_err(bpf_error)?;
-    let client: &str = if load.has_nat64 { "nat64_client" } else { "client" };
-    lab.client().run(|| attach_xdp(&mut programs, client, "eth0"))??;
+    lab.client().run(|| attach_xdp(&mut programs, "client", "eth0"))??;
     lab.server().run(|| attach_xdp(&mut programs, "server", "eth0"))??;
     Ok(programs)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Fails if the circulating frames are not mixed 7:4:1, or if an IPv6 frame exceeds the MTU.
+    #[test]
+    fn imix_keeps_its_shares_in_both_ip_versions() {
+        for (ipv6, lens) in [(None, [60, 590, 1_514]), (Some(Ipv6Translation::Nat64), [80, 610, 1_514])] {
+            let load =
+                RingLoad { flows: 240, frame_lens: IMIX, has_nat: false, ipv6, has_virtual_mac: false };
+            let frames: Vec<Vec<u8>> = first_replies([[2; 6], [4; 6]], load).unwrap();
+            assert_eq!(lens.map(|len| frames.iter().filter(|it| it.len() == len).count()), [140, 80, 20]);
+        }
+    }
 }

@@ -9,6 +9,7 @@ use aya::Ebpf;
 use nix::time::ClockId;
 use socket2::SockRef;
 
+use super::softirq::SoftirqClock;
 use super::{least_of_three, on_packet_path};
 use crate::LabError;
 use crate::bench::connect_rate::open_connections;
@@ -22,8 +23,8 @@ use crate::sys::{Netns, StopFlag};
 
 const CONNECTIONS: u64 = 1_000;
 const BULK_BYTES: usize = 8 << 20;
-/// The payload of a full segment with timestamps.
-const SEGMENT_BYTES: f64 = 1448.0;
+/// A full segment with timestamps has a payload of 1,448 bytes.
+const SEGMENTS: f64 = BULK_BYTES as f64 / 1448.0;
 const BULK_PORT: u16 = 6000;
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -65,26 +66,66 @@ impl Hosts {
         Ok(least_of_three(|| count_machine(open))? / CONNECTIONS as f64)
     }
 
-    /// Returns the machine's instructions for a full segment of one stream. Leaves the hosts without a route to each
-    /// other.
-    pub(super) fn count_per_segment(&self) -> Result<f64, LabError> {
+    /// Opens one connection whose segments reach the node singly. Once it is dropped, the hosts have no route to each other.
+    pub(super) fn open_stream(&self) -> Result<Stream, LabError> {
         let lab: &Lab = self.forwarder.lab();
         let (client_address, server_address) = (&lab.plan().client.ipv4, &lab.plan().server.ipv4);
-        let _detours: [Ebpf; 2] = [
+        let detours: [Ebpf; 2] = [
             send_as_frames(&lab.client(), [client_address, server_address], &self.next_hops[0])?,
             send_as_frames(&lab.server(), [server_address, client_address], &self.next_hops[1])?,
         ];
-        let mut receivers = vec![(lab.client(), "eth0"), (lab.server(), "eth0")];
-        receivers.extend(self.next_hops.iter().filter(|(_, ifname)| *ifname != "eth0").cloned());
-        receivers.iter().try_for_each(|(netns, ifname)| ReceiveThread::start(netns, ifname).map(drop))?;
-        let fail = |error: io::Error| LabError::system("transfer data", error);
+        for host in [lab.client(), lab.server()] {
+            ReceiveThread::start(&host, "eth0")?;
+        }
+        let mut node_pids = Vec::new();
+        for (node, ifname) in self.next_hops.iter().filter(|(_, ifname)| *ifname != "eth0") {
+            node_pids.push(ReceiveThread::start(node, ifname)?.pid);
+        }
+        let fail = |error: io::Error| LabError::system("open a connection", error);
         let address: (&str, u16) = (server_address, BULK_PORT);
         let listener = lab.server().run(|| TcpListener::bind(address))?.map_err(fail)?;
         let sender = lab.client().run(|| TcpStream::connect(address))?.map_err(fail)?;
         let (receiver, _) = listener.accept().map_err(fail)?;
-        let total =
-            least_of_three(|| count_machine(|| transfer(&sender, &receiver, BULK_BYTES).map_err(fail)))?;
-        Ok(total * SEGMENT_BYTES / BULK_BYTES as f64)
+        Ok(Stream { sender, receiver, node_pids, _detours: detours })
+    }
+}
+
+/// A connection for bulk transfers from the client to the server.
+pub(super) struct Stream {
+    sender: TcpStream,
+    receiver: TcpStream,
+    /// The node's receive threads.
+    node_pids: Vec<i32>,
+    _detours: [Ebpf; 2],
+}
+
+impl Stream {
+    /// Returns the machine's instructions for a full segment.
+    pub(super) fn count_with_hosts(&self) -> Result<f64, LabError> {
+        Ok(least_of_three(|| count_machine(|| self.transfer()))? / SEGMENTS)
+    }
+
+    /// Returns the node's instructions for a full segment, including its share of the acknowledgements.
+    ///
+    /// A host receives the packets of Linux and of TC mode in a softirq, on top of the node's thread that has sent them.
+    /// The node's own work needs no softirq, so their time is subtracted.
+    pub(super) fn count_at_node(&self) -> Result<f64, LabError> {
+        let threads = self.node_pids.as_slice().try_into();
+        let softirqs =
+            SoftirqClock::start(threads.map_err(|_| LabError::CheckFailed("the lab has no node".into()))?)?;
+        let pids: Vec<i32> = [find_processes("tidegate\n")?, self.node_pids.clone()].concat();
+        let total: f64 = least_of_three(|| {
+            let (before, softirqs_before) = (ThreadSnapshot::read(&pids)?, softirqs.read_ns()?);
+            self.transfer()?;
+            let in_softirqs: u64 = softirqs.read_ns()?.wrapping_sub(softirqs_before);
+            Ok(on_packet_path(&ThreadSnapshot::read(&pids)?.since(&before)) - in_softirqs)
+        })?;
+        Ok(total / SEGMENTS)
+    }
+
+    fn transfer(&self) -> Result<(), LabError> {
+        transfer(&self.sender, &self.receiver, BULK_BYTES)
+            .map_err(|error| LabError::system("transfer data", error))
     }
 }
 
