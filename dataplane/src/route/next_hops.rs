@@ -27,6 +27,15 @@ impl<'a> OfferedHops<'a> {
         })
     }
 
+    /// Returns the next hop if there is no other, of any metric.
+    #[inline]
+    pub fn only(self) -> Option<&'a NextHop> {
+        match (self.best, self.backups) {
+            ([hop], []) => Some(hop),
+            _ => None,
+        }
+    }
+
     pub fn without_backups(self) -> OfferedHops<'a> {
         OfferedHops { backups: &[], ..self }
     }
@@ -48,12 +57,17 @@ impl RouteSnapshot {
     /// Returns the scope of the best route, if that route leads into `zone`.
     #[inline]
     pub fn scope_in_zone(&self, key: &RouteKey, zone: ZoneId) -> RouteScope {
-        let Some(matched @ RouteMatch { route: Route::Via(hops), .. }) = self.match_route(key) else {
-            return RouteScope::Unknown;
-        };
-        hops.iter()
-            .find(|hop| self.zone_behind(hop, key.dst) == Some(zone))
-            .map_or(RouteScope::Unknown, |hop| self.scope_of(matched.is_default(), hop, key.dst))
+        self.offered_hops(key)
+            .map_or(RouteScope::Unknown, |hops| self.scope_of_hops_in_zone(hops, key.dst, zone))
+    }
+
+    /// Like [`RouteSnapshot::scope_in_zone`], for the next hops that a lookup has found for `host`.
+    #[inline]
+    pub fn scope_of_hops_in_zone(&self, hops: OfferedHops<'_>, host: Addr, zone: ZoneId) -> RouteScope {
+        hops.best
+            .iter()
+            .find(|hop| self.zone_behind(hop, host) == Some(zone))
+            .map_or(RouteScope::Unknown, |hop| self.scope_of(hops.is_default, hop, host))
     }
 
     /// Returns the zone of `host` behind `hop`, or `None` if the hop is unusable or has no zone.

@@ -16,7 +16,64 @@ use crate::table::SlotId;
 
 impl PathSelector<'_> {
     /// Routes the packets that a session receives in `direction` on the interface `ingress_port`.
+    #[inline]
     pub(in crate::engine) fn route(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        direction: Direction,
+        ingress_port: Option<PortId>,
+        permission: &dyn Fn(ZoneId) -> Permission,
+    ) -> SessionRoute {
+        let without_shortcut =
+            || self.route_without_shortcut(sessions, slot, direction, ingress_port, permission);
+        if direction == Direction::Reply
+            && let Some(route) = self.route_reply_by_only_hop(sessions, slot, ingress_port)
+        {
+            debug_assert_eq!(route, without_shortcut());
+            return route;
+        }
+        without_shortcut()
+    }
+
+    /// Routes the replies of an ordinary session, whose client has a single next hop that leads into the session's zone.
+    /// No uplink can be preferred then. Returns `None` for any other session.
+    #[inline]
+    pub(in crate::engine) fn route_reply_by_only_hop(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+        ingress_port: Option<PortId>,
+    ) -> Option<SessionRoute> {
+        let mut path: SessionPath = sessions.uplink_entry(slot).path();
+        if matches!(path.uplink, SessionUplink::Inbound { .. }) || self.routes.ipsec_policies().is_some() {
+            return None;
+        }
+        let key: RouteKey = self.nat.route_key(sessions, slot, Direction::Reply, ingress_port);
+        let hops: OfferedHops<'_> = self.routes.offered_hops(&key).ok()?;
+        let hop: &NextHop = hops.only()?;
+        let scope: &mut RouteScope = &mut path.scopes[Direction::Original];
+        if !self.keeps_zone_and_tunnel(
+            hop,
+            key.dst,
+            sessions.hot(slot).ingress_zones[Direction::Original],
+            *scope,
+        ) {
+            return None;
+        }
+        *scope = self.routes.scope_of(hops.is_default, hop, key.dst);
+        Some(SessionRoute {
+            resolution: self.routes.resolve_hop(hop, key.dst),
+            rule: PathRule::Unchanged,
+            is_pinned: false,
+            is_specific: !hops.is_default,
+            path,
+            new_zone: None,
+        })
+    }
+
+    /// Like [`PathSelector::route`], but considers every row of the path table.
+    pub(in crate::engine) fn route_without_shortcut(
         &self,
         sessions: &Sessions,
         slot: SlotId,
@@ -199,9 +256,14 @@ impl PathSelector<'_> {
         self.stays_in_zone(flow, hop) && self.is_source_valid_on_hop(&flow.key, flow.provider_address(), hop)
     }
 
-    /// Returns true if `hop` leads into the session's zone, and does not take the session out of a tunnel.
     fn stays_in_zone(&self, flow: &Flow<'_>, hop: &NextHop) -> bool {
-        self.routes.zone_behind(hop, flow.key.dst) == Some(flow.egress_zone)
-            && (flow.scope() != RouteScope::Tunnel || hop.port == Some(TUNNEL_PORT))
+        self.keeps_zone_and_tunnel(hop, flow.key.dst, flow.egress_zone, flow.scope())
+    }
+
+    /// Returns true if `hop` leads to `host` in `zone`, and does not take a session with `scope` out of a tunnel.
+    #[inline]
+    fn keeps_zone_and_tunnel(&self, hop: &NextHop, host: Addr, zone: ZoneId, scope: RouteScope) -> bool {
+        self.routes.zone_behind(hop, host) == Some(zone)
+            && (scope != RouteScope::Tunnel || hop.port == Some(TUNNEL_PORT))
     }
 }

@@ -35,7 +35,7 @@ use tidegate_rules::Uplink;
 pub(in crate::engine) const UPLINK_LOST: RouteResolution = RouteResolution::Drop(DropReason::UplinkLost);
 
 /// The route of one direction of a session.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) struct SessionRoute {
     pub(in crate::engine) resolution: RouteResolution,
     pub(in crate::engine) rule: PathRule,

@@ -16,6 +16,7 @@ mod offload;
 mod pinning;
 mod previews;
 mod replicas;
+mod reply_shortcut;
 mod reply_to;
 mod same_ports;
 mod site;
