@@ -1,6 +1,6 @@
 //! Finds the source addresses that belong to an inside network of another zone.
 
-use super::{NextHop, PortId, RouteKey, RouteSnapshot};
+use super::{NextHop, OfferedHops, PortId, RouteKey, RouteSnapshot};
 use crate::addr::Addr;
 use crate::names::ZoneId;
 use std::collections::BTreeSet;
@@ -22,23 +22,23 @@ impl KnownProviders {
 }
 
 impl RouteSnapshot {
-    /// Returns true if the replies with `key` take a specific route whose next hops, of any metric, all lead into other
-    /// zones than `zone`, through tunnels or interfaces that are no uplinks. If `replies_return`, they can take the
+    /// Returns true if `hops`, the route to `host`, is a specific route whose next hops, of any metric, all lead into other
+    /// zones than `zone`, through tunnels or interfaces that are no uplinks. If `replies_return`, replies can take the
     /// flow's ingress interface instead, so a line that is down proves nothing: its clients may be falling back.
     #[inline]
     pub fn is_inside_other_zone(
         &self,
-        key: &RouteKey,
+        hops: OfferedHops<'_>,
+        host: Addr,
         zone: ZoneId,
         providers: &KnownProviders,
         replies_return: bool,
     ) -> bool {
-        let Ok(hops) = self.offered_hops(key) else { return false };
         let is_foreign = |hop: &NextHop| {
             hop.port.is_some_and(|port| {
-                self.host_zone_by_port_id(port, key.dst).is_some_and(|it| it != zone)
+                self.host_zone_by_port_id(port, host).is_some_and(|it| it != zone)
                     && (!replies_return || self.usable_port(hop).is_some())
-                    && !self.leads_to_provider(port, hop.gateway, key.dst, providers)
+                    && !self.leads_to_provider(port, hop.gateway, host, providers)
             })
         };
         !hops.is_default && !hops.best.is_empty() && hops.all().all(is_foreign)

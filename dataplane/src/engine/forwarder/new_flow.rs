@@ -12,7 +12,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
-use crate::route::{PortId, RouteResolution, RouteScope, TUNNEL_PORT};
+use crate::route::{OfferedHops, PortId, RouteKey, RouteResolution, RouteScope, TUNNEL_PORT};
 use crate::time::Now;
 use tidegate_rules::{Action, Flow, Policy, PolicyDecision, ReversePath, TimedRules};
 
@@ -20,6 +20,9 @@ use tidegate_rules::{Action, Flow, Policy, PolicyDecision, ReversePath, TimedRul
 pub(super) struct PermittedFlow {
     pub(super) route: RouteResolution,
     pub(super) hop: FirstHop,
+    /// The scope of the route back to the source. A forged source has none, so the replies never follow it into its
+    /// real zone.
+    pub(super) source_scope: RouteScope,
     pub(super) decision: PolicyDecision,
     /// The ALG pinhole that admits the flow, if any.
     pub(super) pinhole_match: Option<Box<PinholeMatch>>,
@@ -180,8 +183,13 @@ impl FlowDecider<'_> {
         if state.is_refused_peer_service(policy, ctx) {
             return Err(Refusal::Silent(DropReason::PeerService));
         }
-        let flow = PermittedFlow { route, hop, decision, pinhole_match };
-        if self.has_forged_source(state, policy, ctx, &flow)
+        let reply: RouteKey = ctx.reply_route_key(Some(hop.port));
+        let hops_back: Option<OfferedHops<'_>> = state.routes.offered_hops(&reply).ok();
+        let source_scope: RouteScope = hops_back.map_or(RouteScope::Unknown, |hops| {
+            state.routes.scope_of_hops_in_zone(hops, reply.dst, ctx.zone)
+        });
+        let flow = PermittedFlow { route, hop, source_scope, decision, pinhole_match };
+        if self.has_forged_source(state, policy, ctx, &flow, hops_back)
             || state.router().paths().is_reply_forbidden(ctx, addressed, &hop)
         {
             return Err(Refusal::Silent(DropReason::ReversePath));
@@ -198,6 +206,7 @@ impl FlowDecider<'_> {
         policy: &Policy,
         ctx: &PacketContext,
         flow: &PermittedFlow,
+        hops_back: Option<OfferedHops<'_>>,
     ) -> bool {
         let source: Addr = ctx.packet.tuple.src;
         let is_translated: bool = ctx.is_dnat_or_prefix_translated();
@@ -214,9 +223,15 @@ impl FlowDecider<'_> {
             // A pinhole admits only the host of a running connection, from that connection's zone.
             ReversePath::Narrow if flow.decision.skips_tcp_checks || flow.pinhole_match.is_some() => false,
             ReversePath::Narrow => {
-                let reply = ctx.reply_route_key(Some(flow.hop.port));
-                state.routes.is_inside_other_zone(&reply, ctx.zone, &state.known_providers, is_translated)
-                    || is_own()
+                hops_back.is_some_and(|hops| {
+                    state.routes.is_inside_other_zone(
+                        hops,
+                        ctx.tuple.src,
+                        ctx.zone,
+                        &state.known_providers,
+                        is_translated,
+                    )
+                }) || is_own()
             }
         }
     }

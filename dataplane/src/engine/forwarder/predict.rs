@@ -192,11 +192,11 @@ impl Predictor<'_> {
 
     fn add_initial_uplink(&mut self, ctx: &PacketContext, flow: &PermittedFlow) {
         let (paths, hop) = (self.state.router().paths(), &flow.hop);
-        match paths.initial_path(ctx, self.received.dst, hop).uplink {
+        match paths.initial_path(ctx, self.received.dst, hop, flow.source_scope).uplink {
             SessionUplink::Unpinned => {}
             SessionUplink::Outbound { .. } => self.add_uplink(flow.route, UplinkRole::Requests),
             SessionUplink::Inbound { .. } => self.add_reply_uplink(
-                &paths.route_first_reply(ctx, self.received.dst, hop),
+                &paths.route_first_reply(ctx, self.received.dst, hop, flow.source_scope),
                 &ctx.tuple,
                 &ctx.reply_route_key(Some(hop.port)),
             ),

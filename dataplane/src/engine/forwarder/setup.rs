@@ -147,7 +147,7 @@ impl Forwarder {
                 }
             };
         let nat_params: NatFlowParams = NatFlowParams::new(&permitted, replaced_session_slot);
-        let PermittedFlow { route, hop, decision, pinhole_match } = permitted;
+        let PermittedFlow { route, hop, source_scope, decision, pinhole_match } = permitted;
         let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
         // The answer to a challenge is recognised only if its tuple has no session. An FTP data connection
         // needs no challenge, because its control connection has proved the address.
@@ -215,7 +215,7 @@ impl Forwarder {
             pinhole_match,
             egress_id,
             egress,
-            path: state.router().paths().initial_path(ctx, addressed, &hop),
+            path: state.router().paths().initial_path(ctx, addressed, &hop, source_scope),
             nat_reservation,
             replaced_session_slot,
         })

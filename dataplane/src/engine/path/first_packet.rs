@@ -59,6 +59,7 @@ impl PathSelector<'_> {
         ctx: &PacketContext,
         addressed: Addr,
         hop: &FirstHop,
+        source_scope: RouteScope,
     ) -> SessionPath {
         let uplink: SessionUplink = if ctx.is_dnat_or_prefix_translated() {
             self.arrival_uplink(ctx, addressed)
@@ -70,9 +71,7 @@ impl PathSelector<'_> {
                 gateway: UplinkTag::of_address(hop.next_hop),
             }
         };
-        // A forged source has no scope, so the replies never follow it into its real zone.
-        let scopes = [self.routes.scope_in_zone(&ctx.reply_route_key(Some(hop.port)), ctx.zone), hop.scope];
-        SessionPath { uplink, scopes, moves: 0 }
+        SessionPath { uplink, scopes: [source_scope, hop.scope], moves: 0 }
     }
 
     /// Returns the route that the replies to a flow that is translated on arrival will take.
@@ -81,6 +80,7 @@ impl PathSelector<'_> {
         ctx: &PacketContext,
         addressed: Addr,
         hop: &FirstHop,
+        source_scope: RouteScope,
     ) -> SessionRoute {
         self.route_flow(&Flow {
             direction: Direction::Reply,
@@ -88,7 +88,7 @@ impl PathSelector<'_> {
             hash: self.routes.flow_hash(&ctx.tuple),
             egress_zone: ctx.zone,
             public_source: Some(addressed),
-            path: self.initial_path(ctx, addressed, hop),
+            path: self.initial_path(ctx, addressed, hop, source_scope),
             was_offered: false,
             had_specific_route: false,
             is_answered: false,
