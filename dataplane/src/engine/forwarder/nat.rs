@@ -132,7 +132,22 @@ impl NatSelector<'_> {
 
     /// Chooses and reserves the translated tuple for a new flow. Returns `None` if the flow is not translated
     /// and no translated flow can collide with it.
+    #[inline]
     pub(super) fn allocate_nat_tuple(
+        &self,
+        state: &mut ShardState,
+        ctx: &PacketContext,
+        flow: &NewFlow,
+        params: &NatFlowParams,
+        now: Now,
+    ) -> Result<Option<NatReservation>, DropReason> {
+        if state.nat.nat_rules().is_none() {
+            return Ok(None);
+        }
+        self.allocate_by_nat_rules(state, ctx, flow, params, now)
+    }
+
+    fn allocate_by_nat_rules(
         &self,
         state: &mut ShardState,
         ctx: &PacketContext,

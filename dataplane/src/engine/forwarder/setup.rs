@@ -383,16 +383,23 @@ pub(super) fn create_session(
     hot.egress_ids = [egress_id.0, EgressId::UNRESOLVED.0];
     hot.egress_route_generation = generation;
     hot.policy_stamp = stamp;
-    state.sessions.set_rule_logging_enabled(slot, decision.should_log);
-    state.settings().set_replicated(slot, decision.is_replicated);
-    state.alg.set_ftp_control(
-        &mut state.sessions,
-        &state.nat,
-        &state.routes,
-        &mut state.counters.alg,
-        slot,
-        decision.is_ftp_control,
-    );
+    // A new slot is not logged, is replicated, and has no ALG.
+    if decision.should_log {
+        state.sessions.set_rule_logging_enabled(slot, true);
+    }
+    if !decision.is_replicated {
+        state.settings().set_replicated(slot, false);
+    }
+    if decision.is_ftp_control {
+        state.alg.set_ftp_control(
+            &mut state.sessions,
+            &state.nat,
+            &state.routes,
+            &mut state.counters.alg,
+            slot,
+            true,
+        );
+    }
     state.settings().set_service_timeout_class(slot, decision.timeout_class);
     state.settings().update_timeout_class(slot);
     Some(slot)

@@ -203,6 +203,7 @@ impl NatState {
 
     /// Returns true if a packet without a session may be a reply to a flow that another node has translated
     /// but not yet replicated. `real` is the destination NAT that would apply to the packet as a new flow.
+    #[inline]
     pub(in crate::engine) fn may_be_unreplicated_nat_reply(
         &self,
         routes: &RouteSnapshot,

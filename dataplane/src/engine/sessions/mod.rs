@@ -321,6 +321,7 @@ impl Sessions {
     }
 
     /// Returns the tuple of the session's original direction.
+    #[inline]
     pub(in crate::engine) fn original_tuple(&self, slot: SlotId) -> Tuple {
         let hot = self.table.hot(slot);
         hot.key().tuple(hot.is_original_low_to_high())

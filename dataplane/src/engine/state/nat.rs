@@ -28,6 +28,7 @@ impl ShardState {
     }
 
     /// Returns the destination of a new flow after NAT64 and destination NAT, or `None` if it is not translated.
+    #[inline]
     pub(in crate::engine) fn new_flow_dnat_destination(
         &self,
         ctx: &PacketContext,
