@@ -7,6 +7,7 @@
 
 use crate::addr::SessionKey;
 use siphasher::sip::SipHasher13;
+use std::hash::Hasher;
 
 /// Returns the shard for a flow hash. Both directions of a flow, and ICMP errors about it, map to the same
 /// shard. The hash is remixed so that the choice of shard is independent of the choice of bucket.
@@ -20,40 +21,33 @@ pub fn shard_for_flow_hash(hash: u64, shards: u16) -> u16 {
 /// the same hasher.
 #[derive(Clone, Copy, Debug)]
 pub struct TupleHasher {
-    keyed_sip_hasher: SipHasher13,
+    hash_key: [u64; 2],
 }
-
-/// Length of a serialized IPv4 key. It differs from [`V6_KEY_BYTES`] and SipHash includes the length, so an
-/// IPv4 key and an IPv6 key are never the same input.
-const V4_KEY_BYTES: usize = 13;
-const V6_KEY_BYTES: usize = 37;
 
 impl TupleHasher {
     /// Creates a hasher. `hash_key` must be chosen at random on each start.
     pub fn new(hash_key: [u64; 2]) -> Self {
-        TupleHasher { keyed_sip_hasher: SipHasher13::new_with_keys(hash_key[0], hash_key[1]) }
+        TupleHasher { hash_key }
     }
 
     /// Returns the hash of a flow, which is the same for both directions. All 64 bits are uniformly
     /// distributed.
     #[inline]
     pub fn hash(&self, key: &SessionKey) -> u64 {
+        // A new hasher and whole words let the compiler remove the hasher's buffering.
+        let mut hasher = SipHasher13::new_with_keys(self.hash_key[0], self.hash_key[1]);
+        let (low, high): (u128, u128) = (key.low_addr.0, key.high_addr.0);
+        // SipHash includes the length, so an IPv4 key and an IPv6 key are never the same input.
         if key.low_addr.is_v4() & key.high_addr.is_v4() {
-            let mut bytes = [0; V4_KEY_BYTES];
-            bytes[0..4].copy_from_slice(&(key.low_addr.0 as u32).to_le_bytes());
-            bytes[4..8].copy_from_slice(&(key.high_addr.0 as u32).to_le_bytes());
-            bytes[8..10].copy_from_slice(&key.low_port.to_le_bytes());
-            bytes[10..12].copy_from_slice(&key.high_port.to_le_bytes());
-            bytes[12] = key.protocol;
-            self.keyed_sip_hasher.hash(&bytes)
+            hasher.write_u64(u64::from(low as u32) | u64::from(high as u32) << 32);
         } else {
-            let mut bytes = [0; V6_KEY_BYTES];
-            bytes[0..16].copy_from_slice(&key.low_addr.0.to_le_bytes());
-            bytes[16..32].copy_from_slice(&key.high_addr.0.to_le_bytes());
-            bytes[32..34].copy_from_slice(&key.low_port.to_le_bytes());
-            bytes[34..36].copy_from_slice(&key.high_port.to_le_bytes());
-            bytes[36] = key.protocol;
-            self.keyed_sip_hasher.hash(&bytes)
+            hasher.write_u64(low as u64);
+            hasher.write_u64((low >> 64) as u64);
+            hasher.write_u64(high as u64);
+            hasher.write_u64((high >> 64) as u64);
         }
+        hasher.write_u32(u32::from(key.low_port) | u32::from(key.high_port) << 16);
+        hasher.write_u8(key.protocol);
+        hasher.finish()
     }
 }

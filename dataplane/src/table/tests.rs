@@ -325,6 +325,26 @@ fn every_key_field_affects_hash() {
     }
 }
 
+/// Fails if the fields overlap in the words that are hashed.
+#[test]
+#[cfg(target_endian = "little")]
+fn hash_is_siphash_of_serialized_key() {
+    let table = SessionTable::new(1, HASH_KEY);
+    let reference = siphasher::sip::SipHasher13::new_with_keys(HASH_KEY[0], HASH_KEY[1]);
+    for k in (70_000..70_006).map(key) {
+        let address_len: usize = if k.low_addr.is_v4() { 4 } else { 16 };
+        let bytes: Vec<u8> = [
+            &k.low_addr.0.to_le_bytes()[..address_len],
+            &k.high_addr.0.to_le_bytes()[..address_len],
+            &k.low_port.to_le_bytes(),
+            &k.high_port.to_le_bytes(),
+            &[k.protocol],
+        ]
+        .concat();
+        assert_eq!(table.hash(&k), reference.hash(&bytes));
+    }
+}
+
 /// Fails if a capacity is accepted that index entries cannot address.
 #[test]
 fn invalid_capacities_are_rejected() {
