@@ -61,8 +61,11 @@ pub use inspect::filter::{
     SessionFilter, dummy_session_filter,
 };
 pub use inspect::missing_routes::MissingRoute;
+pub use inspect::scan::{ScannedSession, SessionScan};
 pub use inspect::verify::{BucketDigests, CorruptibleField, ReplicaComparisonFields, VERIFY_BUCKETS};
-pub use inspect::views::{SessionCounts, SessionDirectionSnapshot, SessionSnapshot, TableSummary};
+pub use inspect::views::{
+    SessionCounts, SessionDirectionSnapshot, SessionOverview, SessionSnapshot, TableSummary,
+};
 pub use io::*;
 pub use limits::{
     DisplacementObstacle, LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret,

@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
-use std::io::ErrorKind;
+use std::io::{BufRead, ErrorKind};
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use tokio::net::UnixStream;
@@ -205,9 +205,9 @@ impl<T> StreamedLines<T> {
     /// Returns the next line without its newline, or `None` at the end of the stream.
     pub async fn next_line(&mut self) -> Result<Option<Bytes>, CommandFailure> {
         loop {
-            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
-                let line = self.buffer.split_to(end + 1).freeze();
-                return Ok(Some(line.slice(..end)));
+            if let Some(mut line) = split_first_line(&mut self.buffer) {
+                line.truncate(line.len() - 1);
+                return Ok(Some(line));
             }
             if self.buffer.len() > STREAMED_LINE_BYTES_MAX {
                 return Err(CommandFailure::error("the daemon's response contains a line that is too long"));
@@ -229,6 +229,13 @@ impl<T> StreamedLines<T> {
             }
         }
     }
+}
+
+/// Removes the first line from `buffer` and returns it with its newline, if the line is complete.
+pub fn split_first_line(buffer: &mut BytesMut) -> Option<Bytes> {
+    // Unlike `position`, `skip_until` examines many bytes at a time.
+    let length = (&buffer[..]).skip_until(b'\n').ok()?;
+    buffer[..length].ends_with(b"\n").then(|| buffer.split_to(length).freeze())
 }
 
 /// Describes a response of the daemon that cannot be parsed.
@@ -269,6 +276,15 @@ mod tests {
             ErrorBody { exit_code: Exit::Error, message: "no such path".into(), diagnostics: Vec::new() };
         let error = failure_from_response(StatusCode::NOT_FOUND, &serde_json::to_vec(&body).unwrap());
         assert!(error.message.contains("older release") && error.exit_code == Exit::Error, "{error}");
+    }
+
+    #[test]
+    fn only_complete_lines_are_split() {
+        let mut buffer = BytesMut::from("a\n\nb");
+        let lines: Vec<Bytes> = std::iter::from_fn(|| split_first_line(&mut buffer)).collect();
+        assert_eq!(lines, ["a\n", "\n"]);
+        assert_eq!(buffer, "b");
+        assert_eq!(split_first_line(&mut BytesMut::new()), None);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //! | [`openapi`] | The OpenAPI description of the operator endpoints |
 //! | [`exit`] | Exit codes |
 //! | [`files`] | Reading text files |
+//! | [`session_row`], [`value_text`] | The rows of `session list`, and the text of durations, endpoints and sizes |
 //! | [`timestamp`], [`markup`] | Timestamp formatting, and escaping of text for HTML and XML |
 #![forbid(unsafe_code)]
 // The crates without I/O must take the current time as an argument, and a lint enforces that. This crate is
@@ -54,11 +55,13 @@ pub mod request;
 mod rule_usage;
 pub mod serve;
 mod session;
+pub mod session_row;
 mod status;
 mod string_enums;
 mod sync;
 pub mod timestamp;
 mod uplinks;
+pub mod value_text;
 mod wall_clock;
 mod watch;
 

@@ -154,6 +154,8 @@ api_endpoints! {
 
     /// Lists sessions (`session list`). The response is incomplete unless it finishes with an `end` line.
     OperatorCaller and MemberCaller: Sessions QueryString "/v1/sessions", api::SessionQuery => JsonLines<api::SessionListLine>;
+    /// Lists sessions for the table of `session list`, mostly as formatted rows. Scripts should use `/v1/sessions`.
+    OperatorCaller and MemberCaller: SessionRows QueryString "/v1/sessions/rows", api::SessionQuery => JsonLines<api::SessionRowLine>;
     /// Returns the session that `id` names (`session show`).
     OperatorCaller and MemberCaller: Session QueryString "/v1/session", api::SessionQuery => api::SessionDetails;
     /// Counts sessions (`session summary`).

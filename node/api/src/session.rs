@@ -308,15 +308,61 @@ pub enum SessionListLine {
     End(SessionListEnd),
 }
 
-impl SessionListLine {
-    /// Parses one line. A listing can have a million lines, so the parser is instantiated in this crate,
-    /// which is built with optimisation.
+const SESSION_LINE_PREFIX: &[u8] = b"{\"session\":";
+const ROW_LINE_PREFIX: &[u8] = b"{\"row\":";
+
+/// One line of a listing for the table of `session list`. The last line is always `end`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SessionRowLine {
+    /// One matching session, as the cells of its row with tabs between them.
+    Row(String),
+    /// One matching session in full. This form is used for NAT64 and multicast sessions, in sorted listings, and
+    /// for the sessions of members that run an older release.
+    Session(Box<SessionDetails>),
+    /// The last line.
+    End(SessionListEnd),
+}
+
+impl SessionRowLine {
+    /// Parses one line, which may also be a [`SessionListLine`]. A listing can have a million lines, so the
+    /// parser is instantiated in this crate, which is built with optimisation.
     ///
     /// # Errors
     /// Returns serde's error if the line does not parse, for example because it comes from another release.
-    pub fn parse(line: &[u8]) -> serde_json::Result<SessionListLine> {
+    pub fn parse(line: &[u8]) -> serde_json::Result<SessionRowLine> {
         serde_json::from_slice(line)
     }
+
+    /// Appends a `row` line, including its newline.
+    pub fn append_row(out: &mut Vec<u8>, row: &str) {
+        append_line(out, ROW_LINE_PREFIX, &row);
+    }
+
+    /// Returns true for a `row` or `session` line, without parsing it.
+    pub fn is_row_or_session(line: &[u8]) -> bool {
+        line.starts_with(ROW_LINE_PREFIX) || line.starts_with(SESSION_LINE_PREFIX)
+    }
+}
+
+impl SessionListLine {
+    /// Appends a `session` line, including its newline.
+    pub fn append_session(out: &mut Vec<u8>, session: &SessionDetails) {
+        append_line(out, SESSION_LINE_PREFIX, session);
+    }
+
+    /// Returns the JSON of the session in a line without its newline, if the line has the form that
+    /// `append_session` writes. The JSON is not validated.
+    pub fn session_json(line: &[u8]) -> Option<&[u8]> {
+        line.strip_prefix(SESSION_LINE_PREFIX)?.strip_suffix(b"}")
+    }
+}
+
+fn append_line(out: &mut Vec<u8>, prefix: &[u8], value: &impl Serialize) {
+    out.extend_from_slice(prefix);
+    // Serialization cannot fail, because the values contain no maps.
+    _ = serde_json::to_writer(&mut *out, value);
+    out.extend_from_slice(b"}\n");
 }
 
 /// Like [`SessionListLine`], but leaves the session's JSON unparsed, for callers that only pass it on.
@@ -328,7 +374,7 @@ pub enum RawSessionListLine {
 }
 
 impl RawSessionListLine {
-    /// Parses one line, like [`SessionListLine::parse`].
+    /// Parses one line, like [`SessionRowLine::parse`].
     pub fn parse(line: &[u8]) -> serde_json::Result<RawSessionListLine> {
         serde_json::from_slice(line)
     }

@@ -269,8 +269,8 @@ impl ResponseLines {
     /// Returns the next line, including its newline, or `None` at the end of the stream.
     pub(crate) async fn next_line(&mut self) -> Result<Option<Bytes>, String> {
         loop {
-            if let Some(end) = self.buffer.iter().position(|b| *b == b'\n') {
-                return Ok(Some(self.buffer.split_to(end + 1).freeze()));
+            if let Some(line) = tidegate_api::client::split_first_line(&mut self.buffer) {
+                return Ok(Some(line));
             }
             if self.buffer.len() > MAX_STREAMED_LINE_BYTES {
                 return Err("the node's reply was too large".to_owned());

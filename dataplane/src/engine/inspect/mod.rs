@@ -5,6 +5,7 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `filter` | The session filter |
+//! | `scan` | Iteration over the sessions that match a filter |
 //! | `views` | Session list, show, summary and clear |
 //! | `dry_run` | Dry run of a candidate policy |
 //! | `used_addresses` | Addresses that sessions still use |
@@ -16,6 +17,7 @@
 pub(super) mod dry_run;
 pub(super) mod filter;
 pub(super) mod missing_routes;
+pub(super) mod scan;
 mod unanswered;
 mod used_addresses;
 mod used_ids;

@@ -10,10 +10,10 @@ use crate::engine::state::multicast::is_multicast_session;
 use crate::names::{AppId, RuleId, ZoneId};
 use crate::route::{PortId, PortSet, RouteResolution, TUNNEL_PORT};
 use crate::session::owner::NodeIncarnation;
-use crate::session::record::{DirectionState, SessionId};
+use crate::session::record::{ColdLines, DirectionState, SessionId};
 use crate::session::uplink::{SessionUplink, UplinkTag};
 use crate::session::{Direction, EndReason, State};
-use crate::table::SlotId;
+use crate::table::{HotLine, SlotId};
 use crate::time::Now;
 use tidegate_rules::timeouts::TimeoutClass;
 
@@ -78,6 +78,40 @@ pub struct SessionSnapshot {
     pub uplink_direction: Option<Direction>,
     /// True if the session is translated and its uplink no longer has a route.
     pub is_uplink_lost: bool,
+}
+
+/// The fields of a [`SessionSnapshot`] that need no route lookup, and suffice to rank a session or to print its
+/// row in a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SessionOverview {
+    pub id: SessionId,
+    pub state: State,
+    /// The tuple of the original direction.
+    pub tuple: Tuple,
+    pub rule: RuleId,
+    /// Packets per direction, including those that peers have reported.
+    pub packets: [u64; 2],
+    /// Bytes per direction, including those that peers have reported.
+    pub bytes: [u64; 2],
+    /// The configured idle timeout, or `None` if it is `never` or unknown.
+    pub timeout_ms: Option<u64>,
+    pub idle_ms: u64,
+    pub duration_ms: u64,
+}
+
+impl SessionOverview {
+    /// Returns the time until the configured idle timeout elapses.
+    pub fn remaining_ms(&self) -> Option<u64> {
+        self.timeout_ms.map(|timeout_ms| timeout_ms.saturating_sub(self.idle_ms))
+    }
+
+    pub fn total_packets(&self) -> u64 {
+        self.packets[0].saturating_add(self.packets[1])
+    }
+
+    pub fn total_bytes(&self) -> u64 {
+        self.bytes[0].saturating_add(self.bytes[1])
+    }
 }
 
 /// Statistics of one shard's session table (J11).
@@ -184,45 +218,6 @@ impl Inspector<'_> {
         }
     }
 
-    /// Appends to `out` the matching live sessions in up to `scan_max` slots from `cursor`. Returns the next
-    /// cursor, or `None` at the end of the table. A session that is created or moved between calls may be
-    /// missed, but no session is listed twice.
-    pub fn list_sessions(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-        out: &mut Vec<SessionSnapshot>,
-    ) -> Option<u32> {
-        self.list_sessions_up_to(cursor, scan_max, usize::MAX, filter, now, out)
-    }
-
-    /// Lists sessions like `list_sessions`, but stops after `found_max` matches, because building a view
-    /// costs more than skipping a slot.
-    pub fn list_sessions_up_to(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        found_max: usize,
-        filter: &SessionFilter,
-        now: Now,
-        out: &mut Vec<SessionSnapshot>,
-    ) -> Option<u32> {
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-        let mut found = 0;
-        for slot in (cursor..end).map(SlotId) {
-            if found == found_max {
-                return Some(slot.0);
-            }
-            if self.is_live_and_matches_filter(slot, filter, now) {
-                out.push(self.session_view(slot, now));
-                found += 1;
-            }
-        }
-        next
-    }
-
     /// Adds to `counts` the matching sessions in up to `scan_max` slots from `cursor`. Returns the next
     /// cursor, or `None` at the end of the table.
     pub fn count_sessions(
@@ -277,15 +272,44 @@ impl Inspector<'_> {
         self.replication.stored_deletion(id, now).map(|deletion| deletion.reason)
     }
 
-    fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
+    pub(super) fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
         self.sessions.hot(slot).in_use()
             && !self.sessions.is_expired(slot, now)
             && self.matches_filter(slot, filter, now)
     }
 
-    fn session_view(&self, slot: SlotId, now: Now) -> SessionSnapshot {
+    pub(super) fn session_owner(&self, slot: SlotId) -> Option<NodeIncarnation> {
+        self.cluster_view.as_ref().map(|view| view.owner(self.sessions.cold_lines(slot).id()))
+    }
+
+    /// `hot` and `cold` are the session's lines, including the updates of the fast path.
+    #[inline]
+    pub(super) fn session_overview(
+        &self,
+        slot: SlotId,
+        hot: &HotLine,
+        cold: &ColdLines,
+        now: Now,
+    ) -> SessionOverview {
+        let (peer_packets, peer_bytes) = self.replication.peer_packets_and_bytes(slot);
+        SessionOverview {
+            id: cold.id(),
+            state: State::from_u8(hot.connection_state),
+            tuple: self.sessions.original_tuple(slot),
+            rule: cold.rule,
+            packets: Direction::BOTH
+                .map(|dir| cold.packets_by_direction[dir].saturating_add(peer_packets[dir])),
+            bytes: Direction::BOTH.map(|dir| cold.bytes_by_direction[dir].saturating_add(peer_bytes[dir])),
+            timeout_ms: self.evaluator().timeout_class(slot).and_then(|class| class.timeout_ms),
+            idle_ms: u64::from(hot.idle_ms(now.wrapping_ms_u32())),
+            duration_ms: cold.age_ms(now),
+        }
+    }
+
+    pub(super) fn session_view(&self, slot: SlotId, now: Now) -> SessionSnapshot {
         let (hot, cold) = self.sessions.snapshot_including_fastpath(slot);
-        let original = self.sessions.original_tuple(slot);
+        let overview = self.session_overview(slot, &hot, &cold, now);
+        let original = overview.tuple;
         let ingress_ports = self.sessions.ingress_ports(slot);
         let (peer_packets, peer_bytes) = self.replication.peer_packets_and_bytes(slot);
         let is_tcp = hot.protocol == proto::TCP;
@@ -309,7 +333,7 @@ impl Inspector<'_> {
                 },
                 zone: hot.ingress_zones[dir],
                 ingress: ingress_ports[dir],
-                egress: self.egress_port(slot, dir),
+                egress: self.egress_port(slot, dir, || routes[dir]),
                 gateway: match routes[dir] {
                     RouteResolution::Routed { port, next_hop, .. }
                         if port != TUNNEL_PORT && !receiver.is_multicast() =>
@@ -318,24 +342,24 @@ impl Inspector<'_> {
                     }
                     _ => None,
                 },
-                packets: cold.packets_by_direction[dir].saturating_add(peer_packets[dir]),
-                bytes: cold.bytes_by_direction[dir].saturating_add(peer_bytes[dir]),
+                packets: overview.packets[dir],
+                bytes: overview.bytes[dir],
                 tcp_state: if is_tcp { cold.tracking_by_direction[dir] } else { DirectionState::default() },
             }
         };
         SessionSnapshot {
-            id: cold.id(),
-            state: State::from_u8(hot.connection_state),
+            id: overview.id,
+            state: overview.state,
             directions: [direction_view(Direction::Original), direction_view(Direction::Reply)],
-            rule: cold.rule,
+            rule: overview.rule,
             application: cold.application,
             policy_revision: cold.policy_revision,
             idle_timeout: self.evaluator().timeout_class(slot),
-            idle_ms: u64::from(hot.idle_ms(now.wrapping_ms_u32())),
-            remaining_ms: self.evaluator().remaining_timeout_ms(slot, now),
-            duration_ms: cold.age_ms(now),
+            idle_ms: overview.idle_ms,
+            remaining_ms: overview.remaining_ms(),
+            duration_ms: overview.duration_ms,
             ftp_control_session: self.alg.parent_of(slot).map(|parent| parent.id),
-            owner: self.cluster_view.as_ref().map(|v| v.owner(cold.id())),
+            owner: self.session_owner(slot),
             is_known_on_other_node: self.sessions.is_shared_with_peer(slot),
             peer_packets,
             peer_bytes,
@@ -349,22 +373,25 @@ impl Inspector<'_> {
     /// direction.
     pub(super) fn session_interfaces(&self, slot: SlotId) -> [Option<PortId>; 4] {
         let [original_ingress, reply_ingress] = self.sessions.ingress_ports(slot);
-        [
-            original_ingress,
-            reply_ingress,
-            self.egress_port(slot, Direction::Original),
-            self.egress_port(slot, Direction::Reply),
-        ]
+        let [original_egress, reply_egress] = Direction::BOTH
+            .map(|dir| self.egress_port(slot, dir, || self.router().current_route(slot, dir).resolution));
+        [original_ingress, reply_ingress, original_egress, reply_egress]
     }
 
-    fn egress_port(&self, slot: SlotId, direction: Direction) -> Option<PortId> {
+    /// Calls `current_route` only if the session has no cached egress.
+    fn egress_port(
+        &self,
+        slot: SlotId,
+        direction: Direction,
+        current_route: impl FnOnce() -> RouteResolution,
+    ) -> Option<PortId> {
         if self.nat.route_key(self.sessions, slot, direction, None).dst.is_multicast() {
             return self.evaluator().current_leaf_ports(slot).and_then(|ports| ports.iter().next());
         }
         if let Some(egress) = self.router().cached_egress(slot, direction) {
             return Some(egress.port);
         }
-        match self.router().current_route(slot, direction).resolution {
+        match current_route() {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }

@@ -264,6 +264,13 @@ impl EngineLab {
                 &mut out,
             );
         }
+        // Fails in the tests of NAT64 and multicast if `session list` would omit such a session's extra rows.
+        let (inspector, filter) = (self.engine.shard_state.inspector(), SessionFilter::default());
+        for (session, snapshot) in inspector.scan_sessions(0, u32::MAX, &filter, self.now).zip(&out) {
+            let is_v4 = snapshot.directions.map(|direction| direction.tuple.src.is_v4());
+            assert_eq!(session.is_nat64(), is_v4 == [false, true]);
+            assert_eq!(session.is_multicast(), snapshot.multicast_egress.is_some());
+        }
         out
     }
 

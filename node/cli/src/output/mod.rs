@@ -15,6 +15,7 @@ use std::io::{self, Write};
 use tidegate_api::UnansweredNode;
 use tidegate_api::exit::{CommandFailure, Exit};
 use tidegate_api::markup::{escape_line, escape_message, escape_multiline};
+use tidegate_api::value_text::{push_bytes, push_duration, push_endpoint};
 
 /// Converts an error from writing to stdout. A broken pipe (`| head`) is not an error: the command exits
 /// silently with code 0.
@@ -108,14 +109,13 @@ pub(super) fn or_dash(value: Option<impl ToString>) -> String {
 
 /// Formats seconds as `4.2s`, `29m58s` or `31d23h`, and `None` as `never`.
 pub(super) fn format_duration(seconds: Option<f64>) -> String {
-    let Some(seconds) = seconds else { return "never".to_owned() };
-    let whole_seconds = seconds.max(0.0) as u64;
-    match whole_seconds {
-        0..60 => format!("{:.1}s", seconds.max(0.0)),
-        60..3600 => format!("{}m{:02}s", whole_seconds / 60, whole_seconds % 60),
-        3600..86_400 => format!("{}h{:02}m", whole_seconds / 3600, whole_seconds % 3600 / 60),
-        _ => format!("{}d{:02}h", whole_seconds / 86_400, whole_seconds % 86_400 / 3600),
-    }
+    to_text(|out| push_duration(out, seconds))
+}
+
+fn to_text(push: impl FnOnce(&mut String)) -> String {
+    let mut text = String::new();
+    push(&mut text);
+    text
 }
 
 /// Formats the reminder to confirm the policy within `remaining_s` seconds.
@@ -128,23 +128,12 @@ pub(super) fn policy_confirmation_reminder(remaining_s: f64) -> String {
 
 /// Formats an address and optional port. An IPv6 address is put in brackets if there is a port.
 pub(super) fn format_endpoint(address: &str, port: Option<u16>) -> String {
-    match port {
-        Some(port) if address.contains(':') => format!("[{address}]:{port}"),
-        Some(port) => format!("{address}:{port}"),
-        None => address.to_owned(),
-    }
+    to_text(|out| push_endpoint(out, &address, port))
 }
 
 /// Formats a byte count in binary units, such as `1.5 KiB`.
 pub(super) fn format_bytes(n: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let mut value = n as f64;
-    let mut unit = 0;
-    while value >= 1024.0 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    if unit == 0 { format!("{n} B") } else { format!("{value:.1} {}", UNITS[unit]) }
+    to_text(|out| push_bytes(out, n))
 }
 
 /// Reports on stderr the workers that did not respond. Returns `Exit::Degraded` if there are any.

@@ -6,6 +6,7 @@ use super::http::dispatch::RouterBuilder;
 use super::http::error::ApiError;
 use super::policy::{apply, rule_usage};
 use super::redundancy::readiness;
+use super::sessions::slice::LineFormat;
 use super::sessions::{activity, capture, drop_watch, hosts};
 use super::sessions::{clear, local, verify, watch};
 use super::{blocks, list_confirmation, lists};
@@ -54,7 +55,12 @@ async fn handle_request(node: Weak<Node>, request: NodeRequest) -> NodeResponse 
 /// Builds the router for the endpoints that members may call.
 fn member_router(node: Arc<Node>) -> Router {
     RouterBuilder::<MemberCaller>::new()
-        .route_stream(request::Sessions, local::list_on_member_request)
+        .route_stream(request::Sessions, |node, query| {
+            local::list_on_member_request(node, query, LineFormat::Details)
+        })
+        .route_stream(request::SessionRows, |node, query| {
+            local::list_on_member_request(node, query, LineFormat::Rows)
+        })
         .route_json(request::Session, local::show_local)
         .route_json(request::SummarizeSessions, local::summary_on_member_request)
         .route_json(request::ClearSessions, clear::clear_on_member_request)

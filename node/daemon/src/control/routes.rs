@@ -6,6 +6,7 @@ use super::http::dispatch::RouterBuilder;
 use super::http::error::{ApiError, ApiResult};
 use super::policy::{apply, candidate};
 use super::redundancy::readiness;
+use super::sessions::slice::LineFormat;
 use super::sessions::{capture, drop_watch, hosts};
 use super::sessions::{commands, verify, watch};
 use super::{blocks, cluster, drills, events, explain, gateway, lists, policy, redundancy, remove_stolen};
@@ -35,7 +36,8 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::ExplainHost, explain::host::explain)
         .route_json(request::Explain, explain::explain)
         .route_json(request::ExplainCandidate, explain::candidate::explain)
-        .route_stream(request::Sessions, commands::list)
+        .route_stream(request::Sessions, |node, query| commands::list(node, query, LineFormat::Details))
+        .route_stream(request::SessionRows, |node, query| commands::list(node, query, LineFormat::Rows))
         .route_json(request::Session, commands::show)
         .route_json(request::SummarizeSessions, commands::summary)
         .route_stream(request::WatchSessions, watch::watch)

@@ -1,15 +1,17 @@
 //! Converts the engine's ids and values to the names and units that operators see.
 
 use data_encoding::HEXLOWER;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tidegate_api::session_row::SessionRow;
 use tidegate_api::{DirectionDetails, DirectionTcpState, MulticastLeaf, SessionDetails, UplinkDetails};
 use tidegate_dataplane::addr::{Tuple, is_icmp_query_port, proto};
-use tidegate_dataplane::engine::{SessionDirectionSnapshot, SessionSnapshot};
+use tidegate_dataplane::engine::{SessionDirectionSnapshot, SessionOverview, SessionSnapshot};
 use tidegate_dataplane::names::{AppId, NameRegistry};
 use tidegate_dataplane::route::{PortId, PortSet, TUNNEL_PORT};
-use tidegate_dataplane::session::owner::ClusterLivenessView;
+use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_rules::timeouts::TimeoutSource;
 use tidegate_rules::{Policy, ProtocolSet};
 use tidegate_sync::cluster::{ClusterState, NodeId};
@@ -27,8 +29,16 @@ pub(crate) const PROTOCOL_NAMES: [(&str, u8); 7] = [
 
 /// Returns the protocol's name, or its number if it has none.
 pub(crate) fn protocol_name(number: u8) -> String {
+    borrowed_protocol_name(number).into_owned()
+}
+
+fn borrowed_protocol_name(number: u8) -> Cow<'static, str> {
     let name = PROTOCOL_NAMES.iter().find(|(_, n)| *n == number);
-    name.map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+    name.map_or_else(|| number.to_string().into(), |(name, _)| (*name).into())
+}
+
+fn seconds(ms: u64) -> f64 {
+    ms as f64 / 1000.0
 }
 
 /// The lookup tables needed to show a session with names instead of ids.
@@ -61,7 +71,6 @@ impl NameResolver {
         wall_time: SystemTime,
     ) -> SessionDetails {
         let [forward, reply] = &session.directions;
-        let seconds = |ms: u64| ms as f64 / 1000.0;
         let started = wall_time.checked_sub(Duration::from_millis(session.duration_ms)).unwrap_or(wall_time);
         SessionDetails {
             id: session.id.to_string(),
@@ -86,15 +95,36 @@ impl NameResolver {
             reply: self.direction_details(reply, forward),
             uplink: self.uplink_details(session),
             worker,
-            origin_node: self.node_name(session.id.origin_node),
-            owner_node: session
-                .owner
-                .map_or_else(|| self.local_node_name.clone(), |owner| self.node_name(owner.node)),
+            origin_node: self.node_name(session.id.origin_node).into_owned(),
+            owner_node: self.owner_name(session.owner).into_owned(),
             replica_nodes: self.replica_nodes(session),
             multicast_leaves: session.multicast_egress.map(|ports| self.multicast_leaves(session, ports)),
             is_opened_by_alg: session.ftp_control_session.is_some(),
             parent_session_id: session.ftp_control_session.map(|id| id.to_string()),
         }
+    }
+
+    /// Replaces `row` with the session's row in the table of `session list`.
+    pub(crate) fn write_session_row(
+        &self,
+        session: &SessionOverview,
+        owner: Option<NodeIncarnation>,
+        row: &mut String,
+    ) {
+        let tuple = &session.tuple;
+        let values = SessionRow {
+            id: &session.id,
+            protocol: &borrowed_protocol_name(tuple.protocol),
+            state: session.state.name(),
+            source: (&tuple.src, l4_port_for_display(tuple, tuple.src_port)),
+            destination: (&tuple.dst, l4_port_for_display(tuple, tuple.dst_port)),
+            policy_rule: self.name_registry.rule_name(session.rule),
+            remaining_s: session.remaining_ms().map(seconds),
+            packets: session.total_packets(),
+            bytes: session.total_bytes(),
+            owner_node: &self.owner_name(owner),
+        };
+        values.write(row);
     }
 
     /// Returns the session's uplink, or `None` if the session is not pinned to one.
@@ -131,11 +161,15 @@ impl NameResolver {
 
     /// Returns the node's name, or its id if the node is unknown. On a standalone node, always returns this
     /// node's name.
-    fn node_name(&self, id: u16) -> String {
+    fn node_name(&self, id: u16) -> Cow<'_, str> {
         match &self.cluster_view {
-            Some(_) => self.node_names.get(&id).cloned().unwrap_or_else(|| id.to_string()),
-            None => self.local_node_name.clone(),
+            Some(_) => self.node_names.get(&id).map_or_else(|| id.to_string().into(), Cow::from),
+            None => Cow::from(&self.local_node_name),
         }
+    }
+
+    fn owner_name(&self, owner: Option<NodeIncarnation>) -> Cow<'_, str> {
+        owner.map_or(Cow::from(&self.local_node_name), |owner| self.node_name(owner.node))
     }
 
     /// Returns the nodes other than the owner that have the session: this node, and every in-sync node if the
@@ -150,7 +184,7 @@ impl NameResolver {
         let replicas = others.filter(|b| {
             **b == cluster_view.local_node || (is_replicated && cluster_view.in_sync_nodes().contains(b))
         });
-        replicas.map(|b| self.node_name(b.node)).collect()
+        replicas.map(|b| self.node_name(b.node).into_owned()).collect()
     }
 
     /// Returns the logical name of a port.

@@ -7,6 +7,7 @@ use super::local;
 use super::local::ValidatedListRequest;
 use super::ownership::ListScope;
 use super::ownership::{encode_cluster_view, owner_filter_for};
+use super::slice::LineFormat;
 use super::sort::SortOrder;
 use super::targets::{QueryTargets, select_targets};
 use crate::control::http::error::{ApiError, StreamResult};
@@ -22,15 +23,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tidegate_api::{
     ClearReply, ClearRequest, NodeSummary, SessionDetails, SessionListEnd, SessionListLine, SessionQuery,
-    SessionSummary, UnansweredNode, request,
+    SessionRowLine, SessionSummary, UnansweredNode, request,
 };
 use tidegate_dataplane::session::record::SessionId;
 use tokio::sync::mpsc;
 
 /// Lines are batched into chunks of about this many bytes.
 const RESPONSE_CHUNK_BYTES: usize = 64 << 10;
-/// The prefix that identifies a session line without parsing it.
-const SESSION_LINE_PREFIX: &[u8] = b"{\"session\"";
 
 /// Returns the query to forward to another node, without the options that select nodes.
 pub(in crate::control) fn query_for_peers(query: &SessionQuery) -> SessionQuery {
@@ -75,7 +74,7 @@ pub(in crate::control) async fn collect_sessions<T>(
     let mut targets = select_targets(node, query)?;
     targets.includes_local &= !node.is_witness();
     let query = attach_cluster_view(node, query.clone());
-    let listing = ValidatedListRequest::from_query(node, &query, ListScope::Owned)?
+    let listing = ValidatedListRequest::from_query(node, &query, ListScope::Owned, LineFormat::Details)?
         .with_owner_filter(owner_filter_for(node, &query, ListScope::Owned));
     update_owners(node, &query).await;
     let mut found = Vec::new();
@@ -105,8 +104,16 @@ async fn open_listing(
         return Ok(ResponseLines::from_local(receiver));
     };
     let query = SessionQuery { limit: Some(listing.limit).filter(|l| *l < u64::MAX), ..query.clone() };
+    let query = query_for_peers(&query);
+    if listing.format == LineFormat::Rows {
+        match member.request_stream(&node.core, request::SessionRows, &query).await {
+            // A member of release 0.10 has no rows.
+            Err(MemberRequestError::NotFound) => {}
+            result => return result.map_err(MemberRequestError::into_message),
+        }
+    }
     member
-        .request_stream(&node.core, request::Sessions, &query_for_peers(&query))
+        .request_stream(&node.core, request::Sessions, &query)
         .await
         .map_err(MemberRequestError::into_message)
 }
@@ -185,7 +192,7 @@ async fn forward_listing(
     loop {
         let next = lines.next_line().await;
         let outcome = match next {
-            Ok(Some(line)) if line.starts_with(SESSION_LINE_PREFIX) => {
+            Ok(Some(line)) if SessionRowLine::is_row_or_session(&line) => {
                 chunk.extend_from_slice(&line);
                 *listed += 1;
                 None

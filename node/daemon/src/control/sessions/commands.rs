@@ -7,6 +7,7 @@ use super::local::{
     stream_local_listing,
 };
 use super::ownership::ListScope;
+use super::slice::LineFormat;
 use crate::control::http::error::{ApiError, ApiResult, StreamResult};
 use crate::control::http::json_lines::stream_lines;
 use crate::core::journal::JournalEvent;
@@ -14,13 +15,18 @@ use crate::node::Node;
 use std::sync::Arc;
 use tidegate_api::{ClearReply, ClearRequest, Operator, SessionDetails, SessionQuery, SessionSummary};
 
-/// Handles `request::Sessions`. The response has one JSON object per line, and `end` is the last line.
-pub(in crate::control) async fn list(node: Arc<Node>, query: SessionQuery) -> StreamResult {
+/// Handles `request::Sessions` and `request::SessionRows`. The response has one JSON object per line, and `end`
+/// is the last line.
+pub(in crate::control) async fn list(
+    node: Arc<Node>,
+    query: SessionQuery,
+    format: LineFormat,
+) -> StreamResult {
     if is_local_only_query(&node, &query)? {
-        let listing = ValidatedListRequest::from_query(&node, &query, ListScope::WholeTable)?;
+        let listing = ValidatedListRequest::from_query(&node, &query, ListScope::WholeTable, format)?;
         return Ok(stream_lines(move |sender| stream_local_listing(node, listing, sender)));
     }
-    let listing = ValidatedListRequest::from_query(&node, &query, ListScope::Owned)?;
+    let listing = ValidatedListRequest::from_query(&node, &query, ListScope::Owned, format)?;
     cluster_wide::list(node, query, listing)
 }
 

@@ -4,7 +4,8 @@
 use super::ownership::{ListScope, owner_filter_for};
 use super::query;
 use super::query::SessionFilterNames;
-use super::sort::{self, SortOrder, TopSessions};
+use super::slice::{LineFormat, ListedSlice};
+use super::sort::{self, RankedSlice, Ranking, SortOrder, TopSessions};
 use crate::control::http::error::{ApiError, ApiResult, StreamResult};
 use crate::control::http::json_lines::{ChunkSender, encode_line, stream_lines};
 use crate::core::display::{PROTOCOL_NAMES, protocol_name};
@@ -16,14 +17,12 @@ use std::time::{Duration, Instant, SystemTime};
 use tidegate_api::{
     NodeSummary, SessionDetails, SessionListEnd, SessionListLine, SessionQuery, SessionSummary,
 };
-use tidegate_dataplane::engine::{Engine, OwnerFilter, SessionCounts, SessionFilter, SessionSnapshot};
+use tidegate_dataplane::engine::{Engine, OwnerFilter, SessionCounts, SessionFilter, SessionScan};
 use tidegate_dataplane::session::{EndReason, State as SessionState};
 
 /// Maximum number of slots that a worker scans per listing command. A slice takes tens of microseconds, which
 /// limits the delay for packets.
 const MAX_SLOTS_PER_LIST_COMMAND: u32 = 2_048;
-/// Maximum number of matching sessions that a worker returns per listing command.
-const MAX_SESSIONS_PER_LIST_COMMAND: usize = 256;
 /// Number of slots that a worker scans per counting command. Counting mostly reads only the hot cache lines.
 const SLOTS_PER_SESSION_COUNT_COMMAND: u32 = 2_048;
 
@@ -41,6 +40,7 @@ pub(in crate::control) struct ValidatedListRequest {
     pub(in crate::control) owner: Option<u16>,
     pub(in crate::control) order: Option<SortOrder>,
     pub(in crate::control) limit: u64,
+    pub(in crate::control) format: LineFormat,
 }
 
 impl ValidatedListRequest {
@@ -48,6 +48,7 @@ impl ValidatedListRequest {
         node: &Node,
         query: &SessionQuery,
         scope: ListScope,
+        format: LineFormat,
     ) -> Result<ValidatedListRequest, ApiError> {
         let known = SessionFilterNames::from_node(node);
         let mut filter = query::parse_filter(query, &known)?;
@@ -63,6 +64,8 @@ impl ValidatedListRequest {
             owner: owner.filter(|_| scope == ListScope::WholeTable),
             order,
             limit,
+            // Merging the nodes' sorted listings requires the sessions' fields.
+            format: if order.is_some() { LineFormat::Details } else { format },
         })
     }
 
@@ -116,8 +119,12 @@ pub(in crate::control) fn build_filter_for_member_request(
 }
 
 /// Lists the sessions that this node owns, on behalf of another member.
-pub(in crate::control) async fn list_on_member_request(node: Arc<Node>, query: SessionQuery) -> StreamResult {
-    let listing = match ValidatedListRequest::from_query(&node, &query, ListScope::Owned) {
+pub(in crate::control) async fn list_on_member_request(
+    node: Arc<Node>,
+    query: SessionQuery,
+    format: LineFormat,
+) -> StreamResult {
+    let listing = match ValidatedListRequest::from_query(&node, &query, ListScope::Owned, format) {
         Ok(listing) => listing,
         Err(_) => ValidatedListRequest {
             filter: build_filter_for_member_request(
@@ -127,6 +134,7 @@ pub(in crate::control) async fn list_on_member_request(node: Arc<Node>, query: S
             owner: None,
             order: query.sort.as_deref().map(SortOrder::parse).transpose()?,
             limit: 0,
+            format,
         },
     };
     Ok(stream_lines(move |sender| stream_local_listing(node, listing, sender)))
@@ -155,7 +163,7 @@ async fn stream_unsorted(
     sender: &ChunkSender,
 ) -> Option<SessionListEnd> {
     let names = node.name_resolver();
-    let ValidatedListRequest { filter, owner, limit, .. } = listing;
+    let ValidatedListRequest { filter, owner, limit, format, .. } = listing;
     let filter = Arc::new(filter);
     let mut trailer = SessionListEnd::default();
     for worker in 0..node.core.workers.worker_count() {
@@ -166,22 +174,17 @@ async fn stream_unsorted(
                 return Some(trailer);
             }
             let started_at = Instant::now();
-            let Some((mut views, next, forwarded_packets)) =
-                scan_session_table_slice(node, worker, position, &filter).await
+            let Some((slice, next, forwarded_packets)) =
+                scan_session_table_slice(node, worker, position, &filter, ListedSlice::read, (format, owner))
+                    .await
             else {
                 trailer.unanswered_workers.push(worker);
                 break;
             };
             cursor = next;
-            views.retain(|view| is_owned_by(view, owner));
-            let wall_time = SystemTime::now();
             let remaining = usize::try_from(limit - trailer.listed_sessions).unwrap_or(usize::MAX);
-            let mut chunk = Vec::with_capacity(views.len().min(remaining) * 1024);
-            for view in views.iter().take(remaining) {
-                let session = names.session_details(view, worker, wall_time);
-                chunk.extend_from_slice(&encode_line(&SessionListLine::Session(Box::new(session))));
-                trailer.listed_sessions += 1;
-            }
+            let (chunk, count) = slice.encode(&names, worker, remaining);
+            trailer.listed_sessions += count as u64;
             let pause = throttle.pause_after_slice(started_at, forwarded_packets);
             if !chunk.is_empty() && sender.send(Ok(chunk.into())).await.is_err() {
                 return None;
@@ -194,10 +197,6 @@ async fn stream_unsorted(
     Some(trailer)
 }
 
-fn is_owned_by(view: &SessionSnapshot, owner: Option<u16>) -> bool {
-    owner.is_none_or(|owner_id| view.owner.is_none_or(|incarnation| incarnation.node == owner_id))
-}
-
 /// Scans the entire table, then sends the first `limit` sessions in the given order. Returns `None` if the
 /// client disconnected.
 async fn stream_sorted(
@@ -208,17 +207,18 @@ async fn stream_sorted(
 ) -> Option<SessionListEnd> {
     let ValidatedListRequest { filter, owner, limit, .. } = listing;
     let mut trailer = SessionListEnd::default();
-    let mut top = TopSessions::new(order, usize::try_from(limit).unwrap_or(usize::MAX));
-    let push = |view: SessionSnapshot, worker| {
-        if is_owned_by(&view, owner) {
-            top.push(view, worker);
-        }
-    };
+    let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+    let mut top = TopSessions::new(limit);
+    let ranking = Ranking { order, limit, owner, cutoff: None };
+    let scan = for_each_slice(node, filter, RankedSlice::read, ranking, |slice, worker, ranking| {
+        top.add(slice, worker);
+        ranking.cutoff = top.cutoff();
+    });
     tokio::select! {
-        unanswered_workers = for_each_session(node, filter, push) => trailer.unanswered_workers = unanswered_workers,
+        unanswered_workers = scan => trailer.unanswered_workers = unanswered_workers,
         () = sender.closed() => return None,
     }
-    trailer.matching_sessions = Some(top.total_pushed);
+    trailer.matching_sessions = Some(top.matching_sessions);
     let (names, wall_time) = (node.name_resolver(), SystemTime::now());
     for (view, worker) in top.into_sorted() {
         let session =
@@ -229,11 +229,18 @@ async fn stream_sorted(
     Some(trailer)
 }
 
-/// Calls `visit` with each matching session and its worker. Returns the workers that did not respond.
-pub(in crate::control) async fn for_each_session(
+/// A function that a worker runs on one slice of its table, with parameters `P`. It must advance the scan, and the
+/// next slice begins where it stops.
+type ReadSlice<P, T> = fn(&mut SessionScan<'_>, P) -> T;
+
+/// Runs `read` on every slice of every worker's table. Calls `visit` with the result, the worker, and the parameters
+/// for the next slice. Returns the workers that did not respond.
+pub(super) async fn for_each_slice<P: Copy + Send + 'static, T: Send + 'static>(
     node: &Node,
     filter: SessionFilter,
-    mut visit: impl FnMut(SessionSnapshot, u16),
+    read: ReadSlice<P, T>,
+    mut parameters: P,
+    mut visit: impl FnMut(T, u16, &mut P),
 ) -> Vec<u16> {
     let filter = Arc::new(filter);
     let mut unanswered_workers = Vec::new();
@@ -242,14 +249,14 @@ pub(in crate::control) async fn for_each_session(
         let mut throttle = ScanThrottle::new();
         while let Some(position) = cursor {
             let started_at = Instant::now();
-            let Some((views, next, forwarded_packets)) =
-                scan_session_table_slice(node, worker, position, &filter).await
+            let Some((slice, next, forwarded_packets)) =
+                scan_session_table_slice(node, worker, position, &filter, read, parameters).await
             else {
                 unanswered_workers.push(worker);
                 break;
             };
             cursor = next;
-            views.into_iter().for_each(|view| visit(view, worker));
+            visit(slice, worker, &mut parameters);
             let pause = throttle.pause_after_slice(started_at, forwarded_packets);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
@@ -287,26 +294,22 @@ impl ScanThrottle {
     }
 }
 
-/// Scans one slice of a worker's table. Returns the matching sessions, the next cursor and the worker's
+/// Scans one slice of a worker's table. Returns the result of `read`, the next cursor and the worker's
 /// cumulative packet count, or `None` if the worker did not respond.
-async fn scan_session_table_slice(
+async fn scan_session_table_slice<P: Copy + Send + 'static, T: Send + 'static>(
     node: &Node,
     worker: u16,
     position: u32,
     filter: &Arc<SessionFilter>,
-) -> Option<(Vec<SessionSnapshot>, Option<u32>, u64)> {
+    read: ReadSlice<P, T>,
+    parameters: P,
+) -> Option<(T, Option<u32>, u64)> {
     let filter = filter.clone();
     let scan = move |engine: &mut Engine, now| {
-        let mut views = Vec::new();
-        let next = engine.shard_state.inspector().list_sessions_up_to(
-            position,
-            MAX_SLOTS_PER_LIST_COMMAND,
-            MAX_SESSIONS_PER_LIST_COMMAND,
-            &filter,
-            now,
-            &mut views,
-        );
-        (views, next, engine.shard_state.counters().forwarded_packets)
+        let forwarded_packets = engine.shard_state.counters().forwarded_packets;
+        let inspector = engine.shard_state.inspector();
+        let mut scan = inspector.scan_sessions(position, MAX_SLOTS_PER_LIST_COMMAND, &filter, now);
+        (read(&mut scan, parameters), scan.next_cursor(), forwarded_packets)
     };
     node.core.workers.run_on_worker(worker, scan).await.ok()
 }
@@ -316,14 +319,15 @@ pub(in crate::control) async fn find_first_session(
     node: &Node,
     filter: SessionFilter,
 ) -> (Option<SessionDetails>, Vec<u16>) {
+    let read_first: ReadSlice<(), _> = |scan, ()| scan.next().map(|session| session.snapshot());
     let filter = Arc::new(filter);
     let mut unanswered_workers = Vec::new();
     for worker in 0..node.core.workers.worker_count() {
         let mut cursor = Some(0);
         while let Some(position) = cursor {
-            match scan_session_table_slice(node, worker, position, &filter).await {
-                Some((views, next, _)) => {
-                    if let Some(view) = views.first() {
+            match scan_session_table_slice(node, worker, position, &filter, read_first, ()).await {
+                Some((first, next, _)) => {
+                    if let Some(view) = &first {
                         return (
                             Some(node.name_resolver().session_details(view, worker, SystemTime::now())),
                             unanswered_workers,

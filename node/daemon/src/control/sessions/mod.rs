@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `commands` | Entry points of `session list`, `show`, `summary` and `clear` |
 //! | `local`, `clear` | Scanning and clearing this node's session table |
+//! | `slice` | What a worker reads from each slice of its table for a listing |
 //! | `cluster_wide` | Sending those commands to all nodes and merging the responses |
 //! | `targets`, `ownership` | Choosing the nodes to query, and the node that reports each session |
 //! | `query`, `units`, `sort` | Parsing filters, and sorting listings |
@@ -27,6 +28,7 @@ pub(super) mod hosts;
 pub(super) mod local;
 pub(super) mod ownership;
 pub(crate) mod query;
+pub(super) mod slice;
 pub(super) mod sort;
 pub(super) mod taps;
 pub(super) mod targets;

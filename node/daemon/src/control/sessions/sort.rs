@@ -1,11 +1,12 @@
 //! Implements `session list --sort`. Keeps only the top sessions during the scan, so that memory use depends
-//! on the limit and not on the table size.
+//! on the limit and not on the table size. Workers build snapshots only of the sessions that can still be among them.
 
+use super::slice::{SNAPSHOTS_PER_SLICE_MAX, is_owned_by};
 use crate::control::http::error::ApiError;
 use std::collections::BinaryHeap;
 use tidegate_api::SessionDetails;
 use tidegate_dataplane::addr::Addr;
-use tidegate_dataplane::engine::SessionSnapshot;
+use tidegate_dataplane::engine::{SessionOverview, SessionScan, SessionSnapshot};
 use tidegate_dataplane::session::State;
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_policy::suggest::closest_name;
@@ -14,6 +15,9 @@ use tidegate_policy::suggest::closest_name;
 pub(in crate::control) const DEFAULT_SORTED_LISTING_LIMIT: u64 = 1_000;
 /// Maximum number of sessions in a sorted listing.
 pub(in crate::control) const MAX_SORTED_LISTING_LIMIT: u64 = 100_000;
+
+/// A session's position in a sorted listing. The session ID breaks ties, so that the order is deterministic.
+type Rank = (u128, SessionId);
 
 /// A session field to sort by.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,18 +82,16 @@ impl SortOrder {
     }
 
     /// Returns the session's sort key. Smaller keys are listed first.
-    fn sort_key(self, view: &SessionSnapshot) -> u128 {
-        let tuple = &view.directions[0].tuple;
+    fn sort_key(self, view: &SessionOverview) -> u128 {
+        let tuple = &view.tuple;
         let no_expiry = u128::from(u64::MAX);
         let value = match self.field {
             SortField::Duration => view.duration_ms.into(),
             SortField::Idle => view.idle_ms.into(),
-            SortField::Remaining => view.remaining_ms.map_or(no_expiry, u128::from),
-            SortField::Timeout => view.idle_timeout.and_then(|t| t.timeout_ms).map_or(no_expiry, u128::from),
-            SortField::Packets => {
-                u128::from(view.directions[0].packets) + u128::from(view.directions[1].packets)
-            }
-            SortField::Bytes => u128::from(view.directions[0].bytes) + u128::from(view.directions[1].bytes),
+            SortField::Remaining => view.remaining_ms().map_or(no_expiry, u128::from),
+            SortField::Timeout => view.timeout_ms.map_or(no_expiry, u128::from),
+            SortField::Packets => u128::from(view.packets[0]) + u128::from(view.packets[1]),
+            SortField::Bytes => u128::from(view.bytes[0]) + u128::from(view.bytes[1]),
             SortField::Protocol => tuple.protocol.into(),
             SortField::State => (view.state as u8).into(),
             SortField::Source => tuple.src.0,
@@ -127,9 +129,53 @@ impl SortOrder {
     }
 }
 
-/// A heap entry. The session ID breaks ties, so that the order is deterministic.
+/// Tells a worker which sessions can still enter a sorted listing.
+#[derive(Clone, Copy)]
+pub(super) struct Ranking {
+    pub(super) order: SortOrder,
+    pub(super) limit: usize,
+    /// If set, only the sessions that this node ID owns are ranked.
+    pub(super) owner: Option<u16>,
+    /// The rank that a session must precede, once the listing is full.
+    pub(super) cutoff: Option<Rank>,
+}
+
+/// The result of ranking one slice of a worker's table.
+pub(super) struct RankedSlice {
+    candidates: Vec<(Rank, SessionSnapshot)>,
+    matching_sessions: u64,
+}
+
+impl RankedSlice {
+    pub(super) fn read(
+        scan: &mut SessionScan<'_>,
+        Ranking { order, limit, owner, cutoff }: Ranking,
+    ) -> RankedSlice {
+        let (mut candidates, mut matching_sessions) = (Vec::new(), 0);
+        for session in scan.filter(|session| is_owned_by(*session, owner)) {
+            matching_sessions += 1;
+            let overview = session.overview();
+            let rank = (order.sort_key(&overview), overview.id);
+            if cutoff.is_none_or(|cutoff| rank < cutoff) {
+                candidates.push((rank, session));
+                if candidates.len().min(limit) == SNAPSHOTS_PER_SLICE_MAX {
+                    break;
+                }
+            }
+        }
+        // If the table is in the reverse of the sort order, every session precedes the cutoff.
+        if candidates.len() > limit {
+            candidates.select_nth_unstable_by_key(limit, |(rank, _)| *rank);
+            candidates.truncate(limit);
+        }
+        let candidates = candidates.into_iter().map(|(rank, session)| (rank, session.snapshot())).collect();
+        RankedSlice { candidates, matching_sessions }
+    }
+}
+
+/// A heap entry.
 struct RankedSession {
-    sort_key: (u128, SessionId),
+    sort_key: Rank,
     worker_index: u16,
     session_view: Box<SessionSnapshot>,
 }
@@ -151,23 +197,30 @@ impl Ord for RankedSession {
     }
 }
 
-/// Keeps the first `limit` sessions, in sort order, of all that are pushed.
-pub(in crate::control) struct TopSessions {
-    order: SortOrder,
+/// Keeps the first `limit` sessions, in sort order, of all that are added.
+pub(super) struct TopSessions {
     limit: usize,
     /// A max-heap, so the session that sorts last is on top.
     heap: BinaryHeap<RankedSession>,
-    pub(in crate::control) total_pushed: u64,
+    pub(super) matching_sessions: u64,
 }
 
 impl TopSessions {
-    pub(in crate::control) fn new(order: SortOrder, limit: usize) -> Self {
-        TopSessions { order, limit, heap: BinaryHeap::new(), total_pushed: 0 }
+    pub(super) fn new(limit: usize) -> Self {
+        TopSessions { limit, heap: BinaryHeap::new(), matching_sessions: 0 }
     }
 
-    pub(in crate::control) fn push(&mut self, view: SessionSnapshot, worker_index: u16) {
-        self.total_pushed += 1;
-        let sort_key = (self.order.sort_key(&view), view.id);
+    pub(super) fn add(&mut self, slice: RankedSlice, worker_index: u16) {
+        self.matching_sessions += slice.matching_sessions;
+        slice.candidates.into_iter().for_each(|(rank, view)| self.push(rank, view, worker_index));
+    }
+
+    /// Returns the rank of the last session, if the listing is full.
+    pub(super) fn cutoff(&self) -> Option<Rank> {
+        self.heap.peek().filter(|_| self.heap.len() == self.limit).map(|last| last.sort_key)
+    }
+
+    fn push(&mut self, sort_key: Rank, view: SessionSnapshot, worker_index: u16) {
         if self.heap.len() == self.limit {
             if self.heap.peek().is_none_or(|last| last.sort_key <= sort_key) {
                 return;
@@ -178,7 +231,7 @@ impl TopSessions {
     }
 
     /// Returns the retained sessions in order, each with its worker.
-    pub(in crate::control) fn into_sorted(self) -> impl Iterator<Item = (SessionSnapshot, u16)> {
+    pub(super) fn into_sorted(self) -> impl Iterator<Item = (SessionSnapshot, u16)> {
         self.heap.into_sorted_vec().into_iter().map(|e| (*e.session_view, e.worker_index))
     }
 }
@@ -246,20 +299,18 @@ mod tests {
     #[test]
     fn top_sessions_are_sorted_and_bounded() {
         // Fails if the wrong end of the order is kept, or if the heap exceeds the limit.
-        for (text, expected) in
-            [("bytes", [0, 1, 2]), ("bytes:desc", [999, 998, 997]), ("packets", [0, 1, 2])]
-        {
-            let mut top = TopSessions::new(SortOrder::parse(text).unwrap(), 3);
-            for n in 0..1000u64 {
-                // 7 and 1000 are coprime, so this yields every number once, in shuffled order.
-                let n = n * 7 % 1000;
-                top.push(session_view(n, n), 0);
-                assert!(top.heap.len() <= 3);
-            }
-            assert_eq!(top.total_pushed, 1000);
-            let got: Vec<u64> = top.into_sorted().map(|(v, _)| v.id.creation_time_and_serial).collect();
-            assert_eq!(got, expected, "{text}");
+        let mut top = TopSessions::new(3);
+        for count in 0..1000u64 {
+            assert_eq!(top.cutoff().is_some(), count >= 3);
+            // 7 and 1000 are coprime, so this yields every number once, in shuffled order.
+            let n = (count + 500) * 7 % 1000;
+            let view = session_view(n, n);
+            top.add(RankedSlice { candidates: vec![((n.into(), view.id), view)], matching_sessions: 2 }, 0);
+            assert!(top.heap.len() <= 3);
         }
+        assert_eq!((top.matching_sessions, top.cutoff().map(|rank| rank.0)), (2000, Some(2)));
+        let got: Vec<u64> = top.into_sorted().map(|(v, _)| v.id.creation_time_and_serial).collect();
+        assert_eq!(got, [0, 1, 2]);
     }
 
     #[test]

@@ -9,6 +9,8 @@ mod groups;
 #[cfg(test)]
 mod limits;
 #[cfg(test)]
+mod listing;
+#[cfg(test)]
 mod membership;
 #[cfg(test)]
 mod quic;

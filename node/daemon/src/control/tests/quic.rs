@@ -165,6 +165,7 @@ async fn j10_j11_session_commands_cover_all_nodes() {
             (320, 320, 0),
             "{trailer:?}"
         );
+        assert_eq!(super::listing::compare_rows_with_details(fixture, &SessionQuery::default()).await, 320);
         let count_from = |origin: &str| sessions.iter().filter(|s| s.id.starts_with(origin)).count();
         assert_eq!((count_from("1-"), count_from("2-")), (300, 20));
         let (limited, trailer) = list_sessions(fixture, &query_with(|q| q.limit = Some(310))).await;

@@ -10,6 +10,7 @@ use super::cluster_wide::{attach_cluster_view, query_for_peers, unanswered_node_
 use super::local;
 use super::local::{build_filter, build_filter_for_member_request, is_local_only_query};
 use super::ownership::ListScope;
+use super::slice::SESSIONS_PER_SLICE_MAX;
 use super::taps::{DROP_POLL_INTERVAL, NodeTaps, l4_ports_for_display};
 use super::targets::{QueryTargets, select_targets};
 use crate::control::http::error::{ApiError, ApiResult, StreamResult};
@@ -26,7 +27,7 @@ use std::time::Duration;
 use tidegate_api::{GroupBy, HostCounters, HostRow, HostsQuery, TopHosts, request};
 use tidegate_dataplane::addr::{Addr, Tuple, proto};
 use tidegate_dataplane::drops::DropReason;
-use tidegate_dataplane::engine::{OwnerFilter, PacketDisposition, SessionFilter, SessionSnapshot};
+use tidegate_dataplane::engine::{OwnerFilter, PacketDisposition, SessionFilter, SessionScan};
 use tidegate_dataplane::names::RuleId;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -169,20 +170,11 @@ async fn local_top_talkers(
     HostSampler { filter, drop_taps }: HostSampler,
 ) -> TopHosts {
     let mut aggregator = count_refused_connection_attempts(drop_taps, query).await;
-    let add = |session: SessionSnapshot, _| {
-        let [original, reply] = &session.directions;
-        let counters = HostCounters {
-            sessions: 1,
-            packets: original.packets.saturating_add(reply.packets),
-            bytes: original.bytes.saturating_add(reply.bytes),
-            refused_attempts: 0,
-        };
-        aggregator.add(
-            AggregationKey::new(query.group_by, &original.tuple, AggregationKey::Rule(session.rule)),
-            &counters,
-        );
-    };
-    let unanswered_workers = local::for_each_session(node, filter, add).await;
+    let unanswered_workers =
+        local::for_each_slice(node, filter, read_counters, query.group_by, |slice, _, _| {
+            slice.iter().for_each(|(key, counters)| aggregator.add(*key, counters));
+        })
+        .await;
     let names = node.core.policy.name_registry();
     let name = |key| match key {
         AggregationKey::Host(address) => address.to_string(),
@@ -192,6 +184,17 @@ async fn local_top_talkers(
         AggregationKey::Port(protocol, None) => protocol_name(protocol),
     };
     build_response(query, aggregator, name, unanswered_workers)
+}
+
+/// Returns the key and the counters of each session in one slice of a worker's table.
+fn read_counters(scan: &mut SessionScan<'_>, group_by: GroupBy) -> Vec<(AggregationKey, HostCounters)> {
+    let entries = scan.take(SESSIONS_PER_SLICE_MAX).map(|session| {
+        let session = session.overview();
+        let (packets, bytes) = (session.total_packets(), session.total_bytes());
+        let key = AggregationKey::new(group_by, &session.tuple, AggregationKey::Rule(session.rule));
+        (key, HostCounters { sessions: 1, packets, bytes, refused_attempts: 0 })
+    });
+    entries.collect()
 }
 
 /// Counts the first packets of flows that are dropped during the sampling period.
