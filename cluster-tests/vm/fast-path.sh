@@ -11,7 +11,7 @@ ip link set hub0b netns left
 ip link set hub1b netns right
 join left hub0b 1 hub0a
 join right hub1b 2 hub1a
-permit "left right"
+permit "left right" "right left"
 ip netns exec right iperf3 -s -D
 
 echo "== network cards"
@@ -44,6 +44,17 @@ check yes left 2 "through the node"
 measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between veth pairs use the fast path"
 baseline_bits=$bits
+# The hosts leave the inner checksums to the NIC, behind an outer checksum that looks complete.
+for kind in vxlan geneve; do
+  for end in "left 1 2" "right 2 1"; do
+    read -r host own other <<<"$end"
+    ip -n "$host" link add overlay up mtu 1400 type $kind id 7 remote "10.0.$other.10" dstport 4789 udpcsum
+    ip -n "$host" address add "10.0.9.$((own * 5))/24" dev overlay
+  done
+  measure_fast_path left 9
+  is_true $((bits > baseline_bits / 20)) "TCP passes through a $kind tunnel"
+  for host in left right; do ip -n $host link del overlay; done
+done
 stop
 
 if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then

@@ -98,7 +98,7 @@ drop_reasons! {
     IcmpMalformed = "icmp_malformed",
     /// The GRE or ESP header is truncated or has an unknown version.
     TunnelMalformed = "tunnel_malformed",
-    /// The TCP, UDP, SCTP or ICMP checksum is invalid.
+    /// The TCP, UDP, SCTP or ICMP checksum is invalid. The fast path leaves most TCP and UDP checksums to the receiver.
     L4Checksum = "l4_checksum"
         => "If many of these packets come from senders on the same machine, check whether \
             [`partial_checksums`](configuration.md#port) is `false` on the ingress interface.",

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tidegate_lab::lab::{DEFAULT_POLICY, LabSpec, Routing, VIRTUAL_GROUP_TOML};
-use tidegate_lab::sys::{StopFlag, run_in};
+use tidegate_lab::sys::{Netns, StopFlag, run_in};
 use tidegate_lab::traffic::{HttpServer, UdpEcho, fetch, write_random_file};
 
 use crate::capture::read_frames;
@@ -103,8 +103,7 @@ fn xdp_modes(lab: &TestLab) -> [serde_json::Value; 2] {
     [0, 1].map(|index| ports["ports"][index]["xdp_mode"].clone())
 }
 
-/// Fails if jumbo frames are dropped or corrupted. With the XDP fast path, a download's ACKs may be offloaded
-/// while its data takes the slow path.
+/// Fails if jumbo frames are dropped or corrupted.
 #[lab_test]
 fn pings_and_downloads_pass() {
     for reason in [Some("the workers must forward jumbo frames too"), None] {
@@ -115,6 +114,29 @@ fn pings_and_downloads_pass() {
         assert_eq!(lab.drop_count("port_too_large").unwrap(), 0);
         let status = lab.tidegate(&["status"]).unwrap();
         assert_eq!(status.code, Some(0), "{}", status.stdout);
+    }
+}
+
+/// Fails if jumbo segments need the engine, or do so after a loss. The hosts leave their checksums to the NIC at first, and
+/// then complete them.
+#[lab_test]
+fn lossy_downloads_keep_the_fast_path() {
+    let lab = start_jumbo_lab("jumboloss", |spec| spec.no_fastpath_reason = None);
+    wait_full_size_pings(&lab, JUMBO_MTU);
+    let run = |host: &Netns, program: &str, arguments: &[&str]| {
+        let output = run_in(Some(host), program, arguments).unwrap();
+        assert!(output.success, "{}", output.stderr);
+    };
+    let loss = "table inet loss { chain input { type filter hook input priority 0; \
+        meta length > 8000 numgen inc mod 100 0 drop; }; }";
+    run(&lab.client(), "nft", &[loss]);
+    let packets = |path: &str| lab.metric_sum(&format!("tidegate_{path}_packets_total"), &[]);
+    for offload in ["on", "off"] {
+        run(&lab.server(), "ethtool", &["-K", "eth0", "tx", offload]);
+        let before = packets("express");
+        assert_downloads_pass(&lab);
+        wait_until("the segments are counted", || packets("express") > before + 2 * FILE_BYTES / 9_000);
+        assert!(packets("forwarded") < packets("express") * 21 / 20, "checksum offload {offload}");
     }
 }
 

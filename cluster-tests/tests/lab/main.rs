@@ -125,6 +125,7 @@ mod smoke {
 mod both_hooks {
     mod asymmetric_routing;
     mod nat64;
+    mod overlay;
     mod path_mtu;
     mod public_port_user;
 }

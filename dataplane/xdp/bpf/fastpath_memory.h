@@ -21,7 +21,7 @@
 #define HANDSHAKE_ACK_PENDING 1
 #define SENT_FIN 2
 #define ACKED_FIN 4
-// The `direction_state.mtu` of a direction that has carried a multi-buffer frame. No packet fits it.
+// The `direction_state.mtu` of a direction whose egress cannot transmit its multi-buffer frames. No packet fits it.
 #define MTU_AFTER_MULTI_BUFFER 1
 // Set in `direction_state.mtu` if the TC program sends all packets of the direction into the internal pair.
 #define MTU_VIA_PAIR_FLAG 0x8000
@@ -177,3 +177,18 @@ struct {
 	__type(key, __u32);
 	__type(value, __u64);
 } express_qdiscs SEC(".maps");
+
+// Nonzero for each interface that transmits redirected multi-buffer frames, indexed by port id + 1.
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, FASTPATH_PORTS);
+	__type(key, __u32);
+	__type(value, __u64);
+} express_jumbo SEC(".maps");
+
+static __always_inline int is_set_for_port(void *map, __u32 port)
+{
+	const __u64 *word = bpf_map_lookup_elem(map, &port);
+
+	return word && *word;
+}

@@ -120,6 +120,31 @@ static __always_inline int is_near(__u32 number, __u32 known, __u32 window)
 	return number - known + lag <= 2 * lag;
 }
 
+// Returns true if the payload begins like one of the ordinary options, or cannot be read.
+static __always_inline int may_hide_options(struct tcphdr *tcp, void *end)
+{
+	__be16 *payload = (void *)tcp + tcp->doff * 4;
+
+	return !in_bounds(payload, sizeof(*payload), end) || *payload == (__u16)FOUR_NOPS ||
+	       (*payload & bpf_htons(0xfdf0)) == bpf_htons(ACCURATE_ECN_OPTION << 8);
+}
+
+// Returns true if the segment only continues an established stream. If it is damaged, it then has the effect of a
+// correct segment that is lost behind the firewall. The acknowledgement must be exact, because the engine judges
+// resets by it. A damaged header length must not turn options into data, because the FIN would then seem too early.
+static __always_inline int only_continues_stream(struct tcphdr *tcp, void *end, const struct direction_state *own,
+						 const struct direction_state *other, __u32 window_scale)
+{
+	__u32 ack;
+
+	if (!in_bounds(tcp, sizeof(*tcp), end) ||
+	    (((__u8 *)tcp)[13] & FLAG_FIN) | own->phase | other->phase | (bpf_ntohl(tcp->seq) ^ own->next_seq))
+		return 0;
+	ack = bpf_ntohl(tcp->ack_seq);
+	return (ack == own->ack || ack == other->next_seq) &&
+	       (__u32)bpf_ntohs(tcp->window) << window_scale <= own->max_window && !may_hide_options(tcp, end);
+}
+
 // The result of `track_tcp`. PHASE_CHANGED means that the segment was accepted and changed the sender's phase.
 enum track_result { SLOW_PATH, ACCEPTED, PHASE_CHANGED };
 

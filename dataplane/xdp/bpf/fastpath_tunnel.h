@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0 OR GPL-2.0-only
 //
-// Validates the packets that have no checksum of their own: ESP, GRE, and UDP with the checksum 0. See tunnel.rs and
-// inner_checksum.rs in dataplane/src/packet.
+// Validates ESP, GRE and UDP without summing their payload. See tunnel.rs and inner_checksum.rs in
+// dataplane/src/packet.
 
 #define GRE_KEY_FLAG 0x2000
 #define GRE_SEQUENCE_FLAG 0x1000
@@ -42,33 +42,57 @@ static __always_inline int may_have_partial_checksum(hook_context *ctx, __u32 of
 	return !load_bytes(ctx, offset, &checksum, sizeof(checksum)) && checksum == fold(sum + bpf_htons(protocol));
 }
 
-// Returns true if the engine would accept the `length` bytes at `offset` and leave them unchanged. `partial` is set
-// if a local stack may have left the checksum of an encapsulated packet for the NIC to complete.
-static __always_inline int is_ordinary_tunnel_packet(hook_context *ctx, __u32 protocol, __u32 offset, __u32 length,
-						     __u32 partial)
+// Returns the length of the VXLAN or Geneve header that begins with `word`, with the inner Ethernet header, or 0.
+static __always_inline __u32 overlay_len(__u32 word)
 {
-	__u32 word = 0, header_len = 0;
+	if (word == VXLAN_FIRST_WORD)
+		return OVERLAY_HEADER_LEN + ETH_HLEN;
+	return word >> 30 == 0 && (__u16)word == ETH_P_TEB ? OVERLAY_HEADER_LEN + (word >> 24) * 4 + ETH_HLEN : 0;
+}
 
-	if (protocol == IPPROTO_UDP) {
-		if (!partial || length < sizeof(struct udphdr) + sizeof(struct iphdr))
+// Returns false if a datagram of `length` bytes certainly carries no IP packet. This spares most datagrams a copy of
+// their first bytes. Half of QUIC's packets begin like an IP header, but few have a plausible length in it.
+static __always_inline int may_be_udp_tunnel(struct udphdr *udp, void *end, __u32 length)
+{
+	__be32 *words = (void *)(udp + 1);
+	__u32 word;
+
+	if (length < sizeof(*udp) + sizeof(struct iphdr))
+		return 0;
+	if (!in_bounds(words, 2 * sizeof(*words), end))
+		return 1;
+	word = bpf_ntohl(words[0]);
+	if (word >> 28 == 4)
+		return (__u16)word < length;
+	return word >> 28 == 6 ? bpf_ntohl(words[1]) >> 16 < length : overlay_len(word);
+}
+
+// Returns true if the engine would accept the structure of the ESP, GRE or UDP packet at `l4`, and has no
+// checksum to complete inside it. `partial` is set if a local stack may have left such a checksum for the NIC. The
+// outer checksum does not reveal that, because the stack computes it as if the inner one were complete.
+static __always_inline int is_ordinary_datagram(hook_context *ctx, void *l4, void *end, const struct parsed_packet *pkt,
+						__u32 partial)
+{
+	__u32 word = 0, offset = l4_offset(pkt), header_len;
+
+	if (pkt->protocol == IPPROTO_UDP) {
+		if (!partial || !may_be_udp_tunnel(l4, end, pkt->l4_length))
 			return 1;
 		offset += sizeof(struct udphdr);
 	}
 	if (load_bytes(ctx, offset, &word, sizeof(word)))
 		return 0;
 	word = bpf_ntohl(word);
-	if (protocol == IPPROTO_ESP)
+	if (pkt->protocol == IPPROTO_ESP)
 		return word != 0;
-	if (protocol == IPPROTO_GRE) {
+	if (pkt->protocol == IPPROTO_GRE) {
 		header_len = 4 + (word >> 16 & GRE_KEY_FLAG ? 4 : 0) + (word >> 16 & GRE_SEQUENCE_FLAG ? 4 : 0);
-		if (word >> 16 & ~(GRE_KEY_FLAG | GRE_SEQUENCE_FLAG) || length < header_len)
+		if (word >> 16 & ~(GRE_KEY_FLAG | GRE_SEQUENCE_FLAG) || pkt->l4_length < header_len)
 			return 0;
 		if ((__u16)word == ETH_P_TEB)
 			header_len += ETH_HLEN;
-	} else if (word == VXLAN_FIRST_WORD) {
-		header_len = OVERLAY_HEADER_LEN + ETH_HLEN;
-	} else if (word >> 30 == 0 && (__u16)word == ETH_P_TEB) {
-		header_len = OVERLAY_HEADER_LEN + (word >> 24) * 4 + ETH_HLEN;
+	} else {
+		header_len = overlay_len(word);
 	}
 	return !partial || !may_have_partial_checksum(ctx, offset + header_len);
 }

@@ -59,7 +59,7 @@ static __always_inline void address_to_host(struct __sk_buff *skb, __u8 *own_mac
 		bpf_skb_change_type(skb, PACKET_HOST);
 }
 
-static __always_inline __u32 unforwardable_len(struct __sk_buff *skb, __u32 length)
+static __always_inline __u32 further_buffers_len(struct __sk_buff *skb, __u32 length)
 {
 	return 0;
 }

@@ -5,7 +5,7 @@
 typedef struct xdp_md hook_context;
 
 #define HOOK_DROP XDP_DROP
-// The number of 512-byte blocks in the longest packet whose checksum the fast path verifies.
+// The number of 512-byte blocks in the longest packet that the fast path sums in place.
 #define CHECKSUM_BLOCKS_MAX 7
 // True if the hook runs before the internal pair.
 #define HOOK_FEEDS_PAIR 0
@@ -130,8 +130,8 @@ static __always_inline void address_to_host(struct xdp_md *ctx, __u8 *own_mac)
 }
 #endif
 
-// Returns the number of bytes in further buffers, if those keep a frame of `length` bytes off the fast path.
-static __always_inline __u32 unforwardable_len(struct xdp_md *ctx, __u32 length)
+// Returns how many of a frame's `length` bytes are beyond its first buffer. That matters only at the XDP hook.
+static __always_inline __u32 further_buffers_len(struct xdp_md *ctx, __u32 length)
 {
 	return length - first_buffer_len(ctx);
 }

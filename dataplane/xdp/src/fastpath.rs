@@ -33,7 +33,9 @@ const TC_EGRESS_DEVMAP_KEY: &str = "express_out_tc";
 /// Maximum number of devices that transmit for one interface (`EGRESS_DEVICES_MAX` in the C source).
 const EGRESS_DEVICES_MAX: u32 = 16;
 const MACS_MAP_NAME: &str = "express_macs";
+const COPY_MAP_NAME: &str = "express_copy";
 const QDISCS_MAP_NAME: &str = "express_qdiscs";
+const JUMBO_MAP_NAME: &str = "express_jumbo";
 
 /// An error from creating or updating the fast path's maps.
 #[derive(Debug, thiserror::Error)]
@@ -82,6 +84,8 @@ impl FastPathMaps {
                 maps.insert(FRAGS_EGRESS_DEVMAP_KEY.to_owned(), Map::DevMap(create()?));
                 maps.insert(TC_EGRESS_DEVMAP_KEY.to_owned(), Map::DevMap(create()?));
                 Map::DevMap(create()?)
+            } else if name == COPY_MAP_NAME {
+                Map::PerCpuArray(create()?)
             } else {
                 Map::Array(create()?)
             };
@@ -164,6 +168,11 @@ impl FastPathMaps {
     /// Sets whether packets for an interface may wait in a qdisc.
     pub(crate) fn set_has_qdisc(&mut self, port: PortId, has_qdisc: bool) -> Result<(), FastPathError> {
         self.set_port_word(QDISCS_MAP_NAME, port, has_qdisc.into())
+    }
+
+    /// Sets whether an interface transmits redirected frames that span several buffers.
+    pub fn set_accepts_multi_buffer(&mut self, port: PortId, accepts: bool) -> Result<(), FastPathError> {
+        self.set_port_word(JUMBO_MAP_NAME, port, accepts.into())
     }
 
     fn set_port_word(&mut self, map: &str, port: PortId, word: u64) -> Result<(), FastPathError> {

@@ -18,6 +18,8 @@ const NETDEV_A_DEV_XDP_FEATURES: u16 = 3;
 const NETDEV_XDP_ACT_NDO_XMIT: u64 = 4;
 /// `NETDEV_XDP_ACT_RX_SG`: the driver passes a frame that spans several buffers to XDP as one frame.
 const NETDEV_XDP_ACT_RX_SG: u64 = 32;
+/// `NETDEV_XDP_ACT_NDO_XMIT_SG`: the interface can transmit redirected frames that span several buffers.
+const NETDEV_XDP_ACT_NDO_XMIT_SG: u64 = 64;
 const NLMSG_HDRLEN: usize = 16;
 const GENL_HDRLEN: usize = 4;
 const NLA_HDRLEN: usize = 4;
@@ -31,6 +33,11 @@ pub(crate) fn supports_redirect_tx(ifindex: u32) -> io::Result<Option<bool>> {
 /// Returns true if the kernel reports that the interface's driver has multi-buffer XDP.
 pub(crate) fn has_multi_buffer_xdp(ifindex: u32) -> bool {
     matches!(has_xdp_feature(ifindex, NETDEV_XDP_ACT_RX_SG), Ok(Some(true)))
+}
+
+/// Returns true if the kernel reports that the interface can currently transmit redirected multi-buffer frames.
+pub(crate) fn supports_multi_buffer_tx(ifindex: u32) -> bool {
+    matches!(has_xdp_feature(ifindex, NETDEV_XDP_ACT_NDO_XMIT_SG), Ok(Some(true)))
 }
 
 fn has_xdp_feature(ifindex: u32, feature: u64) -> io::Result<Option<bool>> {

@@ -12,10 +12,14 @@ mod asymmetric;
 mod bonds;
 #[path = "fastpath/connections.rs"]
 mod connections;
+#[path = "fastpath/damage.rs"]
+mod damage;
 #[path = "fastpath/eligibility.rs"]
 mod eligibility;
 #[path = "fastpath/gso.rs"]
 mod gso;
+#[path = "fastpath/multi_buffer.rs"]
+mod multi_buffer;
 #[path = "fastpath/taps.rs"]
 mod taps;
 #[allow(dead_code)]
@@ -243,7 +247,7 @@ fn j7_old_segments_are_dropped_after_slow_path_data() {
     );
 }
 
-fn compare_with_model(fastpath: &mut KernelFastPath, seed: u64, data: &[u8]) {
+fn compare_with_model(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64, data: &[u8]) {
     let mut trace = Vec::new();
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         tcp::drive::run_with_fastpath(Some(fastpath), data, |line| trace.push(line));
@@ -279,6 +283,10 @@ fn build_engine(extra_policy: &str) -> Engine {
 }
 
 fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine {
+    build_engine_with_mtu(config, extra_policy, 1_500)
+}
+
+fn build_engine_with_mtu(config: EngineConfig, extra_policy: &str, mtu: u32) -> Engine {
     let mut names = NameRegistry::default();
     let zones = "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
     let rule = |from, to| {
@@ -293,11 +301,11 @@ fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine 
     engine.set_policy(Arc::new(policy));
     engine
         .shard_state
-        .set_routes(Arc::new(two_port_routes(["a", "b"].map(|zone| names.find_zone(zone))).build()));
+        .set_routes(Arc::new(two_port_routes(["a", "b"].map(|zone| names.find_zone(zone)), mtu).build()));
     engine
 }
 
-fn two_port_routes(zones: [Option<ZoneId>; 2]) -> SnapshotBuilder {
+fn two_port_routes(zones: [Option<ZoneId>; 2], mtu: u32) -> SnapshotBuilder {
     let mut routes = SnapshotBuilder::new(1);
     for (port, zone, v4_prefix, v6_prefix, accepts_partial_checksums) in
         [(PORTS[0], zones[0], "10.1.0", "fd01:", true), (PORTS[1], zones[1], "10.2.0", "fd02:", false)]
@@ -307,7 +315,7 @@ fn two_port_routes(zones: [Option<ZoneId>; 2]) -> SnapshotBuilder {
             id: port,
             name,
             mac,
-            mtu: 1500,
+            mtu,
             up: true,
             zone,
             icmp_source_v4: None,
@@ -363,6 +371,8 @@ struct TestFlow {
 #[derive(Default)]
 struct PacketOptions {
     payload_len: usize,
+    /// Bytes that precede those of `payload_len`.
+    payload: Vec<u8>,
     tcp_flags: Option<u8>,
     has_ae_flag: bool,
     ttl: Option<u8>,
@@ -393,6 +403,7 @@ impl TestFlow {
             None => [[self.client_port, 53], [53, self.client_port]][sender],
         };
         let mut transport: Vec<u8> = ports.iter().flat_map(|port| port.to_be_bytes()).collect();
+        let payload_len = packet_options.payload.len() + packet_options.payload_len;
         let checksum_offset = if self.is_tcp {
             let flags = packet_options.tcp_flags.unwrap_or(0x10);
             transport.extend(self.next_seq[sender].to_be_bytes());
@@ -411,15 +422,15 @@ impl TestFlow {
                 0,
             ]);
             transport.extend(tcp_options);
-            let seq_len =
-                packet_options.payload_len as u32 + u32::from(flags & 2 != 0) + u32::from(flags & 1 != 0);
+            let seq_len = payload_len as u32 + u32::from(flags & 2 != 0) + u32::from(flags & 1 != 0);
             self.next_seq[sender] = self.next_seq[sender].wrapping_add(seq_len);
             16
         } else {
-            transport.extend((8 + packet_options.payload_len as u16).to_be_bytes());
+            transport.extend((8 + payload_len as u16).to_be_bytes());
             transport.extend([0, 0]);
             6
         };
+        transport.extend(&packet_options.payload);
         transport.extend((0..packet_options.payload_len).map(|n| n as u8 ^ 0x5a));
         let protocol = if self.is_tcp { 6 } else { 17 };
         let hosts = match reply_tuple {
@@ -476,7 +487,7 @@ fn sack_option(blocks: u8) -> Vec<u8> {
     [1, 1, 5, 2 + 8 * blocks].into_iter().chain(2..2 + 8 * blocks).collect()
 }
 
-fn random_packet_options(random: &mut Random) -> PacketOptions {
+fn random_packet_options(random: &mut Random, is_tcp: bool) -> PacketOptions {
     let mut packet_options = PacketOptions {
         payload_len: [0, 1, 18, 100, 511, 512, 513, 1400][random.below(8) as usize],
         has_timestamps: random.one_in(2),
@@ -488,9 +499,13 @@ fn random_packet_options(random: &mut Random) -> PacketOptions {
         0 => packet_options.tcp_flags = Some(random.next() as u8),
         1 => packet_options.tcp_flags = Some(0x18),
         2 => packet_options.ttl = Some(random.below(3) as u8),
-        3 => packet_options.checksum_override = Some(random.next() as u16),
+        // Such a FIN must be dropped. Damage that may pass is tested in `damage.rs`.
+        3 if is_tcp => {
+            packet_options.tcp_flags = Some(0x11);
+            packet_options.checksum_override = Some(random.next() as u16);
+        }
         4 => packet_options.extra_tcp_options = sack_option(1 + random.below(3) as u8),
-        5 => packet_options.zero_checksum = true,
+        5 if !is_tcp => packet_options.zero_checksum = true,
         6 => packet_options.is_fragment = true,
         7 => packet_options.foreign_dst_mac = true,
         8 => packet_options.payload_len = 1_600,
@@ -545,7 +560,7 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
     for step in 0..400 {
         now = Now(now.0 + [0, 1, 30, 700][random.below(4) as usize]);
         let (flow, sender) = (&mut flows[random.below(8) as usize], random.below(2) as usize);
-        let mut packet_options = random_packet_options(&mut random);
+        let mut packet_options = random_packet_options(&mut random, flow.is_tcp);
         if step < 8 * 4 {
             // Every flow starts with a regular handshake.
             let handshake_step = step / 8;

@@ -33,6 +33,8 @@ const SERVER_ADDR: [u8; 4] = [10, 2, 0, 2];
 const PORTS: [PortId; 2] = [PortId(0), PortId(1)];
 /// The number of input bytes per segment.
 const BYTES_PER_SEGMENT: usize = 6;
+const TCP_OFFSET: usize = 34;
+const TCP_CHECKSUM_OFFSET: usize = TCP_OFFSET + 16;
 /// The virtual time at which each input starts.
 const START_MS: u64 = 1_000_000;
 
@@ -47,6 +49,10 @@ pub trait FastPathDriver {
     /// Returns true if the engine may stay idle while no time passes and the fast path forwards every
     /// segment.
     fn allows_idle_engine(&self) -> bool {
+        false
+    }
+    /// Returns true if the next segment is the result of damage, so that its checksum is wrong.
+    fn damages_next_segment(&mut self) -> bool {
         false
     }
 }
@@ -97,6 +103,13 @@ pub fn run_with_fastpath<L: FastPathDriver>(
             }
             now += pause_ms;
             let segment = decode_segment(step, &model);
+            if let Some(fastpath) = fastpath.as_deref_mut()
+                && fastpath.damages_next_segment()
+            {
+                trace(format!("{now} damaged: {segment:?}"));
+                node.process_damaged(fastpath, &segment, &mut model, now);
+                continue;
+            }
             let expected = model.process_segment(&segment, now);
             trace(format!("{now} {segment:?} -> {expected:?} {:?}", model.listed_session(now)));
             node.process_and_compare(fastpath.as_deref_mut(), &segment, expected, &model, now);
@@ -290,6 +303,34 @@ impl EngineUnderTest {
         } else if !may_stay_idle {
             self.poll_fastpath(model);
         }
+    }
+
+    /// Panics unless a segment with a wrong checksum is dropped without any effect, or is harmless and stays wrong.
+    fn process_damaged(
+        &mut self,
+        fastpath: &mut impl FastPathDriver,
+        segment: &ModelSegment,
+        model: &mut TcpModel,
+        now: u64,
+    ) {
+        self.poll_fastpath(model);
+        self.engine.sweep_expired(Now(now));
+        self.last_packet_at = Now(now);
+        model.expire_session(now);
+        let (port, mut bytes) = (PORTS[usize::from(!segment.from_client)], build_frame(segment));
+        bytes[TCP_CHECKSUM_OFFSET] ^= 0x10;
+        let damaged_segment: Vec<u8> = bytes[TCP_OFFSET..].to_vec();
+        if fastpath.forward(port, &mut bytes) {
+            assert_eq!(bytes[TCP_OFFSET..], damaged_segment, "model: the damage was hidden");
+            assert!(model.is_harmless_if_damaged(segment), "model: a harmful segment passed");
+            let relearned: u64 = model.relearned;
+            assert_eq!(model.process_segment(segment, now), SegmentVerdict::Forwarded);
+            self.relearned_by_path[1] += model.relearned - relearned;
+            self.engine.shard_state.poll_fastpath_tcp_changes(Now(now));
+        } else {
+            assert_eq!(self.process_frame(port, bytes, now), SegmentVerdict::Dropped("l4_checksum"));
+        }
+        self.compare_session(model);
     }
 
     /// Updates the engine with the fast path's activity, if any is pending, and compares the session with the

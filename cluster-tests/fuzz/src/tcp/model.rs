@@ -416,11 +416,27 @@ impl TcpModel {
         *self.end_counts.entry(reason).or_default() += 1;
     }
 
-    /// Processes a segment that arrives at `now`, and returns the verdict.
-    pub fn process_segment(&mut self, segment: &ModelSegment, now: u64) -> SegmentVerdict {
+    pub fn expire_session(&mut self, now: u64) {
         if self.session.is_some() && self.listed_session(now).is_none() {
             self.end_session("aged");
         }
+    }
+
+    /// Returns true if an honest host could have sent `segment` as its next one, whatever it has received so far.
+    pub fn is_harmless_if_damaged(&self, segment: &ModelSegment) -> bool {
+        let Some(before) = self.session.filter(|it| it.state() == "established") else { return false };
+        let dir = usize::from(before.is_client_initiated != segment.from_client);
+        let (own, other, mut after) = (before.directions[dir], before.directions[1 - dir], before);
+        after.update_ack_and_window(dir, segment, false);
+        segment.flags & (SYN | FIN | RST) == 0
+            && segment.seq == own.snd_nxt
+            && [own.max_ack, Some(other.snd_nxt)].contains(&Some(segment.ack))
+            && after.directions[dir].max_window == own.max_window
+    }
+
+    /// Processes a segment that arrives at `now`, and returns the verdict.
+    pub fn process_segment(&mut self, segment: &ModelSegment, now: u64) -> SegmentVerdict {
+        self.expire_session(now);
         self.track_reconnection(segment, now);
         let Some(before) = self.session else { return self.create_session(segment, now) };
         let dir = usize::from(before.is_client_initiated != segment.from_client);

@@ -6,11 +6,11 @@
 use super::{PortManager, PortTable};
 use crate::error::PortError;
 use crate::fastpath::{FastPathError, FastPathMaps};
-use crate::netlink;
 use crate::pipeline::PacketPipeline;
 use crate::port::InterfaceInfo;
 use crate::program::fastpath::{self, FastPathSupport};
 use crate::worker::DeviceAndVlan;
+use crate::{netdev, netlink};
 use std::collections::BTreeMap;
 use tidegate_dataplane::route::{PortId, PortSet};
 
@@ -208,7 +208,13 @@ impl<P: PacketPipeline> PortManager<P> {
             (table.device_ifindexes(current.ifindex), table.egress_ifindexes(current.ifindex));
         let pair_ifindex: Option<u32> =
             table.device(port).and_then(|it| it.pair.as_ref()).map(|it| it.inner.ifindex);
+        // A bond's inactive members count too, because they can take over at any time.
+        let accepts_multi_buffer: bool = table.devices_of(current.ifindex).all(|device| {
+            device.limits.has_frags_program
+                && netdev::supports_multi_buffer_tx(device.socket_device().ifindex)
+        });
         let Ok(maps) = &mut table.fastpath_ports.maps else { return Ok(()) };
+        maps.set_accepts_multi_buffer(port, accepts_multi_buffer)?;
         if table.devices_by_ifindex.values().any(|device| device.pair.is_some()) {
             maps.set_has_qdisc(port, netlink::transmits_through_qdisc(current.ifindex))?;
         }

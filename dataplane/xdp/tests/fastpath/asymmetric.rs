@@ -31,10 +31,14 @@ fn asymmetric_pair_matches_engine_only() {
             for step in 0..STEPS {
                 let sender = if step < 4 { step % 2 } else { random.below(2) as usize };
                 node_of[sender] ^= usize::from(random.one_in(150));
-                let (mut options, true_seq, is_forged) =
-                    (random_packet_options(&mut random), flow.next_seq, step > 3 && random.one_in(15));
+                let (mut options, true_seq, is_forged) = (
+                    random_packet_options(&mut random, is_tcp),
+                    flow.next_seq,
+                    step > 3 && random.one_in(15),
+                );
                 let closes = step > STEPS - 30 && !has_closed[sender] && random.one_in(6);
-                options.tcp_flags = Some(if closes { FIN | ACK } else { ACK });
+                options.tcp_flags =
+                    Some(if closes || options.checksum_override.is_some() { FIN | ACK } else { ACK });
                 has_closed[sender] |= closes;
                 options.payload_len *= usize::from(!has_closed[sender]);
                 if step < 4 {

@@ -5,15 +5,15 @@ use super::*;
 use tidegate_dataplane::route::{RoutingAction, RoutingRule, TableId};
 
 /// A node with the fast path, and one without.
-struct Twins([TestNode; 2]);
+pub(super) struct Twins(pub(super) [TestNode; 2]);
 
 impl Twins {
-    fn new(policy: &str) -> Twins {
+    pub(super) fn new(policy: &str) -> Twins {
         Twins([true, false].map(|has_fastpath| TestNode::new(engine_config(), policy, has_fastpath)))
     }
 
     /// Returns true if the packet takes the fast path.
-    fn send(&mut self, flow: &mut TestFlow, sender: usize, options: &PacketOptions) -> bool {
+    pub(super) fn send(&mut self, flow: &mut TestFlow, sender: usize, options: &PacketOptions) -> bool {
         let frame = flow.build_frame(sender, options);
         self.0.iter_mut().for_each(|node| node.advance_ms(100));
         let [actual, expected] = self.0.each_mut().map(|node| node.process_frame(sender, &frame));
@@ -21,12 +21,12 @@ impl Twins {
         actual.1
     }
 
-    fn exchange(&mut self, flow: &mut TestFlow, options: &PacketOptions) -> [bool; 2] {
+    pub(super) fn exchange(&mut self, flow: &mut TestFlow, options: &PacketOptions) -> [bool; 2] {
         [0, 1].map(|sender| self.send(flow, sender, options))
     }
 }
 
-fn new_flow(is_ipv4: bool, is_tcp: bool) -> TestFlow {
+pub(super) fn new_flow(is_ipv4: bool, is_tcp: bool) -> TestFlow {
     TestFlow { is_ipv4, is_tcp, host_number: 2, client_port: 4_000, next_seq: [7, 9], reply_tuple: None }
 }
 
@@ -39,37 +39,14 @@ fn one_way_flow_is_offloaded_until_its_first_reply() {
 
 /// The checksum is summed in blocks, one for each bit of the length.
 #[root_test]
-fn checksum_covers_every_length() {
+fn partial_checksum_is_completed_at_every_length() {
     let mut twins = Twins::new("");
     let mut flow = new_flow(true, false);
     (0..2).for_each(|_| _ = twins.exchange(&mut flow, &PacketOptions::default()));
     for payload_len in 1..=1_100 {
-        let options = PacketOptions { payload_len, ..PacketOptions::default() };
+        let options = PacketOptions { payload_len, partial_checksum: true, ..PacketOptions::default() };
         assert!(twins.send(&mut flow, 0, &options), "{payload_len}");
-        let mut damaged = flow.build_frame(0, &options);
-        *damaged.last_mut().unwrap() ^= 1;
-        assert!(twins.0.iter_mut().all(|node| !node.process_frame(0, &damaged).1), "{payload_len}");
     }
-}
-
-#[root_test]
-fn direction_with_multi_buffer_frames_stays_in_the_engine() {
-    let (mut twins, mut flow, plain) = (Twins::new(""), new_flow(true, false), PacketOptions::default());
-    twins.0[0].set_fastpath(KernelFastPath::at_hook(Hook::Xdp, 64, 1));
-    twins.exchange(&mut flow, &plain);
-    twins.exchange(&mut flow, &plain);
-    assert_eq!(twins.exchange(&mut flow, &plain), [true; 2]);
-    let mut padded = flow.build_frame(0, &plain);
-    padded.resize(9_000, 0);
-    assert!(twins.0.iter_mut().all(|node| !node.process_frame(0, &padded).1));
-    assert_eq!(twins.exchange(&mut flow, &plain), [false, true]);
-
-    // A change of interfaces makes the engine offload the session again.
-    for ports in [&PORTS[..1], &PORTS[..]] {
-        twins.0[0].engine.shard_state.set_fastpath_ports(ports.iter().copied().collect());
-    }
-    twins.exchange(&mut flow, &plain);
-    assert_eq!(twins.exchange(&mut flow, &plain), [false, true]);
 }
 
 #[root_test]
@@ -167,6 +144,34 @@ fn tunnels_match_engine_only() {
     }
 }
 
+/// The outer checksum of these packets is complete, but only becomes correct with the inner one. Fails if the fast path
+/// forwards such a packet unchanged, or if it leaves a correct one to the engine.
+#[root_test]
+fn inner_checksum_is_completed_behind_an_outer_one() {
+    let vxlan = [8, 0, 0, 0, 0, 0, 7, 0];
+    let geneve = [1, 0, 0x65, 0x58, 0, 0, 7, 0, 1, 2, 3, 0];
+    for (is_ipv4, policy) in [(true, ""), (false, ""), (true, NAT_RULES)] {
+        let (mut twins, mut flow) = (Twins::new(policy), new_flow(is_ipv4, false));
+        (0..20).for_each(|_| _ = twins.send(&mut flow, 0, &PacketOptions::default()));
+        for (header, inner_start) in [(&vxlan[..], 0), (&geneve, 0), (&[], 14)] {
+            for variant in 0..4 {
+                let [complete, partial] = [false, true].map(|partial_checksum| {
+                    let inner =
+                        PacketOptions { partial_checksum, payload_len: 700, ..PacketOptions::default() };
+                    let mut inner_flow = new_flow(variant & 1 == 0, variant & 2 == 0);
+                    [header, &inner_flow.build_frame(0, &inner)[inner_start..]].concat()
+                });
+                let options = PacketOptions { payload: complete.clone(), ..PacketOptions::default() };
+                let mut frame = flow.build_frame(0, &options);
+                let (expected, took_fastpath) = twins.0[0].process_frame(0, &frame);
+                assert!(took_fastpath);
+                frame.splice(frame.len() - complete.len().., partial);
+                assert_eq!(twins.0[0].process_frame(0, &frame).0, expected, "{header:?} {variant}");
+            }
+        }
+    }
+}
+
 #[root_test]
 fn only_translated_ipv6_stays_in_engine() {
     for (prefix, is_offloaded) in [("fd01::/64", false), ("fd07::/64", true)] {
@@ -190,7 +195,7 @@ fn ingress_rule_selects_next_hop_of_its_direction() {
         .session_record(tidegate_dataplane::table::SlotId(0), twins.0[0].now)
         .unwrap();
     let (mut routes, default) =
-        (two_port_routes(record.origin.ingress_zones.map(Some)), "0.0.0.0/0".parse().unwrap());
+        (two_port_routes(record.origin.ingress_zones.map(Some), 1_500), "0.0.0.0/0".parse().unwrap());
     let rule = |table, ingress_port| RoutingRule {
         ingress_port,
         ..RoutingRule::match_all(default, RoutingAction::Lookup { table, suppress_prefix_len: None })

@@ -1,0 +1,74 @@
+//! Tests frames that span several buffers at the XDP hook. A test run splits a frame after about 3,500 bytes.
+
+use super::eligibility::{Twins, new_flow};
+use super::*;
+
+/// Returns two nodes with jumbo ports, on which `flow` is established.
+fn jumbo_twins(policy: &str, accepts_multi_buffer: bool, flow: &mut TestFlow) -> Twins {
+    let mut twins = Twins::new("");
+    twins.0.iter_mut().for_each(|node| node.engine = build_engine_with_mtu(engine_config(), policy, 9_216));
+    let mut fastpath = KernelFastPath::at_hook(Hook::Xdp, 64, 1);
+    for port in PORTS {
+        fastpath.maps.set_accepts_multi_buffer(port, accepts_multi_buffer).unwrap();
+    }
+    twins.0[0].set_fastpath(fastpath);
+    for (sender, flags) in [(0, 0x02), (1, 0x12), (0, 0x10), (1, 0x10)] {
+        twins.send(flow, sender, &PacketOptions { tcp_flags: Some(flags), ..PacketOptions::default() });
+        flow.reply_tuple = Some(twins.0[1].sessions()[0].directions[1].tuple);
+    }
+    twins
+}
+
+fn payload(payload_len: usize) -> PacketOptions {
+    PacketOptions { payload_len, ..PacketOptions::default() }
+}
+
+#[root_test]
+fn jumbo_frames_match_engine_only() {
+    for (is_ipv4, policy) in [(true, ""), (false, ""), (true, NAT_RULES)] {
+        for is_tcp in [true, false] {
+            let mut flow = new_flow(is_ipv4, is_tcp);
+            let mut twins = jumbo_twins(policy, true, &mut flow);
+            let longest = 9_216 - if is_ipv4 { 20 } else { 40 } - if is_tcp { 20 } else { 8 };
+            for payload_len in (3_000..longest).step_by(97).chain([longest]) {
+                assert_eq!(twins.exchange(&mut flow, &payload(payload_len)), [true; 2], "{payload_len}");
+                let partial = PacketOptions { partial_checksum: true, ..payload(payload_len) };
+                assert!(twins.send(&mut flow, 0, &partial), "{payload_len}");
+            }
+            assert!(!twins.send(&mut flow, 0, &payload(longest + 1)));
+        }
+    }
+}
+
+/// The segment after the gap and the retransmission must both be verified.
+#[root_test]
+fn lost_jumbo_segment_keeps_the_fast_path() {
+    let mut flow = new_flow(true, true);
+    let mut twins = jumbo_twins("", true, &mut flow);
+    let [lost, next] = [(); 2].map(|()| flow.build_frame(0, &payload(8_948)));
+    for frame in [next, lost] {
+        let mut damaged = frame.clone();
+        *damaged.last_mut().unwrap() ^= 1;
+        assert_eq!(twins.0[0].process_frame(0, &damaged), (None, false));
+        let expected = twins.0[1].process_frame(0, &frame).0;
+        assert_eq!(twins.0[0].process_frame(0, &frame), (expected, true));
+    }
+    assert_eq!(twins.exchange(&mut flow, &payload(8_948)), [true; 2]);
+}
+
+/// Fails if the driver gets a frame that it would drop, or if small packets can overtake such frames.
+#[root_test]
+fn direction_stays_in_the_engine_if_its_egress_refuses_them() {
+    let mut flow = new_flow(true, false);
+    let mut twins = jumbo_twins("", false, &mut flow);
+    assert_eq!(twins.exchange(&mut flow, &payload(10)), [true; 2]);
+    assert!(!twins.send(&mut flow, 0, &payload(8_972)));
+    assert_eq!(twins.exchange(&mut flow, &payload(10)), [false, true]);
+
+    // A change of interfaces makes the engine offload the session again.
+    for ports in [&PORTS[..1], &PORTS[..]] {
+        twins.0[0].engine.shard_state.set_fastpath_ports(ports.iter().copied().collect());
+    }
+    twins.exchange(&mut flow, &payload(10));
+    assert_eq!(twins.exchange(&mut flow, &payload(10)), [false, true]);
+}
