@@ -12,7 +12,8 @@ fn jumbo_twins(policy: &str, accepts_multi_buffer: bool, flow: &mut TestFlow) ->
         fastpath.maps.set_accepts_multi_buffer(port, accepts_multi_buffer).unwrap();
     }
     twins.0[0].set_fastpath(fastpath);
-    for (sender, flags) in [(0, 0x02), (1, 0x12), (0, 0x10), (1, 0x10)] {
+    // The flag URG makes the engine complete the handshake.
+    for (sender, flags) in [(0, 0x02), (1, 0x12), (0, 0x30), (1, 0x10)] {
         twins.send(flow, sender, &PacketOptions { tcp_flags: Some(flags), ..PacketOptions::default() });
         flow.reply_tuple = Some(twins.0[1].sessions()[0].directions[1].tuple);
     }
