@@ -52,7 +52,8 @@ for kind in vxlan geneve; do
     ip -n "$host" address add "10.0.9.$((own * 5))/24" dev overlay
   done
   measure_fast_path left 9
-  is_true $((bits > baseline_bits / 20)) "TCP passes through a $kind tunnel"
+  errors=$(for host in left right; do ip netns exec $host nstat -as '*InCsumErrors'; done | grep -c Errors)
+  is_true $((bits > 0 && errors == 0)) "TCP passes through a $kind tunnel without checksum errors"
   for host in left right; do ip -n $host link del overlay; done
 done
 stop

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use tidegate_lab::lab::DEFAULT_POLICY;
+use tidegate_lab::sys::run_in;
 use tidegate_lab::traffic::{TcpEcho, check_echo, connect};
 
 use crate::common::{WAIT_TIMEOUT, start_lab, wait_until};
@@ -11,8 +12,8 @@ use crate::common::{WAIT_TIMEOUT, start_lab, wait_until};
 const REVERSE_RULE: &str = "[[rule]]\nname = 'back'\nfrom = 'inside'\nto = 'outside'\nsource = 'any'\n\
     destination = 'any'\napplication = 'any'\naction = 'permit'\n";
 
-/// With `udpcsum`, the outer checksum looks complete. Fails if the fast path then forwards the packet unchanged, because
-/// the connection stalls as soon as its flow is offloaded.
+/// With `udpcsum`, the outer checksum looks complete. Fails if the fast path then forwards the packet unchanged. The
+/// connection would survive that, because a retransmission gets a new source port, so the test reads the hosts' counters.
 #[lab_test]
 fn inner_checksums_of_vxlan_are_completed() {
     let lab = start_lab("overlay", |spec| {
@@ -43,6 +44,10 @@ fn inner_checksums_of_vxlan_are_completed() {
             offloaded() >= before + 2
         });
         [1, 100, 1_300, 60_000].into_iter().for_each(echo);
+    }
+    for host in [lab.client(), lab.server()] {
+        let errors = run_in(Some(&host), "nstat", &["-as", "*InCsumErrors"]).unwrap();
+        assert!(errors.success && !errors.stdout.contains("Errors"), "{}{}", errors.stdout, errors.stderr);
     }
     assert_eq!(lab.drop_count("l4_checksum").unwrap(), 0);
 }

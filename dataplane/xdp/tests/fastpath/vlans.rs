@@ -22,14 +22,17 @@ fn in_vlan(frame: &[u8], vlan: u16, priority_bits: u16) -> Vec<u8> {
 }
 
 /// A device with both interfaces. Like a worker, it exchanges untagged frames with its caller.
-struct Trunk {
-    fastpath: KernelFastPath,
+pub(super) struct Trunk {
+    pub(super) fastpath: KernelFastPath,
     vlans: [u16; 2],
 }
 
 impl Trunk {
     fn new(vlans: [u16; 2]) -> Trunk {
-        let mut fastpath = KernelFastPath::new(64);
+        Trunk::with_fastpath(KernelFastPath::new(64), vlans)
+    }
+
+    pub(super) fn with_fastpath(mut fastpath: KernelFastPath, vlans: [u16; 2]) -> Trunk {
         let untagged_port = PORTS.into_iter().find(|port| vlans[usize::from(port.0)] == 0);
         let device_mac = untagged_port.map_or([2, 8, 8, 8, 8, 8], |port| port_mac(port).0);
         let mut program = XdpProgram::load_with_fastpath(untagged_port, device_mac, &fastpath.maps).unwrap();
