@@ -184,6 +184,8 @@ fn count_per_packet(ring: &mut Ring, stop: &StopFlag) -> Result<f64, LabError> {
 
 /// Like [`count_per_packet`], but fails unless a flowtable has offloaded every flow and every packet.
 fn count_per_offloaded_packet(ring: &mut Ring, load: RingLoad, stop: &StopFlag) -> Result<f64, LabError> {
+    // The flows of an earlier load can hide that some of these are not established yet.
+    ring.run_exchanges(UDP_EXCHANGES, stop)?;
     let routed_before = routed_packets(ring.lab())?;
     let count: f64 = count_per_packet(ring, stop)?;
     let family: &str = if load.ipv6.is_some() { "ipv6" } else { "ipv4" };
