@@ -134,10 +134,10 @@ static __always_inline __s32 check_checksum(hook_context *ctx, void *l4, void *e
 		// At the TC hook, the NIC or GRO has already accepted almost every correct checksum.
 		if (HOOK_FEEDS_PAIR || is_pseudo_sum(found, pkt) ||
 		    (pkt->protocol == IPPROTO_TCP &&
-		     !only_continues_stream(l4, end, own, other, hop->packed & WINDOW_SCALE_MASK)))
+		     !only_continues_stream(l4_header(ctx, pkt), end, own, other, hop->packed & WINDOW_SCALE_MASK)))
 			return verify_checksum(ctx, l4, end, pkt, found, accepts_partial);
 		if (pkt->protocol == IPPROTO_TCP)
 			return 0;
 	}
-	return is_ordinary_datagram(ctx, l4, end, pkt, accepts_partial) ? 0 : -1;
+	return is_ordinary_datagram(ctx, end, pkt, accepts_partial) ? 0 : -1;
 }

@@ -75,7 +75,9 @@ struct shard_control {
 	// Added to the index of one of this shard's fast-path entries to get the index of its dirty mark, which
 	// flags a change of TCP phase.
 	__u32 marks_offset;
-	__u32 padding[11];
+	// Always 0, which the verifier cannot know.
+	__u64 zero;
+	__u64 padding[4];
 };
 
 // A page of dirty marks: the entries whose TCP phase has changed, and the groups that contain such an entry.

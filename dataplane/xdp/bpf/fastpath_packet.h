@@ -13,7 +13,7 @@ struct parsed_packet {
 	__u64 pseudo_sum;
 	// Both ports, as they are in the header. They are 0 only for ESP and GRE.
 	__u32 ports;
-	__u32 protocol;
+	__u32 protocol, is_ipv4;
 	// The addresses and ports after NAT, in header byte order. Zero if the session has no NAT.
 	__be32 nat_src, nat_dst, nat_ports;
 	// Index of the packet's entry in `express_lanes`.
@@ -36,6 +36,13 @@ struct parsed_packet {
 static __always_inline __u32 l4_offset(const struct parsed_packet *pkt)
 {
 	return sizeof(struct ethhdr) + pkt->tag_len + pkt->length - pkt->l4_length;
+}
+
+// Returns a new pointer to the IP payload. The verifier does not apply its bounds to the caller's pointer, and so need not
+// follow the later code once for each length that was checked.
+static __always_inline void *l4_header(hook_context *ctx, const struct parsed_packet *pkt)
+{
+	return (void *)(long)ctx->data + (l4_offset(pkt) & 0x7f);
 }
 
 // Returns `fold(sum) == 0xffff` for a nonzero sum, in fewer instructions. That holds for the multiples of 0xffff, and

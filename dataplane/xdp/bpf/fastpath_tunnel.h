@@ -67,16 +67,15 @@ static __always_inline int may_be_udp_tunnel(struct udphdr *udp, void *end, __u3
 	return word >> 28 == 6 ? bpf_ntohl(words[1]) >> 16 < length : overlay_len(word);
 }
 
-// Returns true if the engine would accept the structure of the ESP, GRE or UDP packet at `l4`, and has no
+// Returns true if the engine would accept the structure of the ESP, GRE or UDP packet, and has no
 // checksum to complete inside it. `partial` is set if a local stack may have left such a checksum for the NIC. The
 // outer checksum does not reveal that, because the stack computes it as if the inner one were complete.
-static __always_inline int is_ordinary_datagram(hook_context *ctx, void *l4, void *end, const struct parsed_packet *pkt,
-						__u32 partial)
+static __always_inline int is_ordinary_datagram(hook_context *ctx, void *end, const struct parsed_packet *pkt, __u32 partial)
 {
 	__u32 word = 0, offset = l4_offset(pkt), header_len;
 
 	if (pkt->protocol == IPPROTO_UDP) {
-		if (!partial || !may_be_udp_tunnel(l4, end, pkt->l4_length))
+		if (!partial || !may_be_udp_tunnel(l4_header(ctx, pkt), end, pkt->l4_length))
 			return 1;
 		offset += sizeof(struct udphdr);
 	}
