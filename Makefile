@@ -54,7 +54,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
   test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test bench bench-instructions lint rustdoc \
   lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test \
-  clear-test-times lab-programs test-programs test-parallel-rest test-serial-rest
+  clear-test-times test-programs test-parallel-rest test-serial-rest
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -279,9 +279,6 @@ target/promtool:
 
 clear-test-times:
 	@rm -f "$(TEST_TIMES)" "$(TEST_REPEATS)" target/test-phases
-
-lab-programs: setup-rust
-	$(CARGO_TESTS) --no-run --test lab
 
 test-programs: setup-rust
 	$(CARGO_TESTS) --no-run --tests

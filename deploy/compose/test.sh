@@ -12,7 +12,7 @@ need_engine
 work=$(mktemp -d /tmp/tg-compose-test.XXXXXX)
 
 clean_up() {
-    local result=$?
+    local result=$? cause=${failure:-$BASH_COMMAND}
     trap '' INT TERM
     if [ "$result" != 0 ]; then
         compose ps || true
@@ -21,11 +21,17 @@ clean_up() {
     deploy/compose/down.sh >"$work/down" 2>&1 || cat "$work/down"
     [ ! -e "$work/env" ] || mv "$work/env" .env
     rm -r "$work"
-    [ "$result" = 0 ] || echo "compose test failed" >&2
+    [ "$result" = 0 ] || echo "compose test failed: $cause" >&2
 }
 trap clean_up EXIT
 trap 'exit 130' INT TERM
 [ ! -e .env ] || mv .env "$work/env"
+
+# From here on, `clean_up` prints the message, so that it follows the containers' logs.
+fail() {
+    failure=$*
+    exit 1
+}
 
 say() {
     echo "[$SECONDS s] $*"
