@@ -2,6 +2,7 @@
 
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_GENERIC};
 use std::io;
+use std::sync::OnceLock;
 
 const NLM_F_REQUEST: u16 = 1;
 const NLMSG_ERROR: u16 = 2;
@@ -40,19 +41,29 @@ pub(crate) fn supports_multi_buffer_tx(ifindex: u32) -> bool {
     matches!(has_xdp_feature(ifindex, NETDEV_XDP_ACT_NDO_XMIT_SG), Ok(Some(true)))
 }
 
-fn has_xdp_feature(ifindex: u32, feature: u64) -> io::Result<Option<bool>> {
-    let family = match query_attribute(
+/// Returns the ID of the family, or `None` if the kernel lacks it. The family is built in, so its ID never changes.
+fn family_id() -> io::Result<Option<u16>> {
+    static ID: OnceLock<Option<u16>> = OnceLock::new();
+    if let Some(id) = ID.get() {
+        return Ok(*id);
+    }
+    let id: Option<u16> = match query_attribute(
         GENL_ID_CTRL,
         CTRL_CMD_GETFAMILY,
         CTRL_ATTR_FAMILY_NAME,
         b"netdev\0",
         CTRL_ATTR_FAMILY_ID,
     ) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        family => family?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        id => Some(id? as u16),
     };
+    Ok(*ID.get_or_init(|| id))
+}
+
+fn has_xdp_feature(ifindex: u32, feature: u64) -> io::Result<Option<bool>> {
+    let Some(family) = family_id()? else { return Ok(None) };
     let features = query_attribute(
-        family as u16,
+        family,
         NETDEV_CMD_DEV_GET,
         NETDEV_A_DEV_IFINDEX,
         &ifindex.to_ne_bytes(),

@@ -58,6 +58,7 @@ impl<P: PacketPipeline> PortManager<P> {
         // If an interface was deleted, the caller closes the port, because the caller monitors the kernel's
         // interfaces.
         let devices: Vec<u32> = table.device_ifindexes(table.segment_ifindex(port)?);
+        let mut last_read: Option<InterfaceInfo> = None;
         for current in devices.into_iter().filter_map(|device| InterfaceInfo::from_ifindex(device).ok()) {
             // Repairing one member may have moved the whole bond to TC mode.
             if !table.devices_by_ifindex.contains_key(&current.ifindex) {
@@ -66,7 +67,8 @@ impl<P: PacketPipeline> PortManager<P> {
             let bond: Option<&NativeBond> = table.native_bonds.get(&table.segment_ifindex(port)?);
             let is_active: bool = bond.is_none_or(|bond| bond.active.contains(&current.ifindex));
             let is_down_member: bool = bond.is_some() && !current.link.is_up;
-            let found: PortCheckResult = self.check_device(&mut table, port, current)?;
+            let found: PortCheckResult = self.check_device(&mut table, port, current.clone())?;
+            last_read = Some(current);
             result.repair_message = found.repair_message.or(result.repair_message);
             if found.is_not_forwarding && is_active {
                 (result.is_not_forwarding, result.traffic_loss_reason) = (true, found.traffic_loss_reason);
@@ -80,7 +82,9 @@ impl<P: PacketPipeline> PortManager<P> {
             self.close(port).map_err(|_| PortError::WorkerStopped)?;
             return Err(error);
         }
-        if let Ok(current) = InterfaceInfo::from_ifindex(ifindex) {
+        // A repair takes time, and can change the interface.
+        let unchanged = last_read.filter(|it| it.ifindex == ifindex && result.repair_message.is_none());
+        if let Some(current) = unchanged.or_else(|| InterfaceInfo::from_ifindex(ifindex).ok()) {
             result.no_fastpath_reason = self.reconcile_fastpath(&mut table, port, &current);
             result.forwarding_mtu = reduced_forwarding_mtu(&table, port, &current);
         }
