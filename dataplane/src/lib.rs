@@ -22,9 +22,7 @@
 //! | [`fragment`] | Consistency checks across the fragments of a datagram |
 //! | [`ftp`] | The FTP control channel parser |
 //! | [`group`] | Virtual addresses, and the groups for which this node is active |
-//! | [`nat`] | The index that finds NAT sessions by their translated tuple |
-//! | [`nat_pings`] | The table of translated pings, which the XDP programs read |
-//! | `full_cone`, [`port_blocks`] | Full-cone NAT mappings; the division of NAT ports among the nodes of a cluster |
+//! | [`nat`] | The tables of NAT that the workers or the nodes share |
 //! | [`engine`] | One shard: takes a batch of frames and returns verdicts |
 //! | [`splitmix`] | The SplitMix64 mixer, for hashes that must be the same on every node |
 //! | [`injected_bug`] | Injected bugs that the simulations must detect; absent from release builds |
@@ -35,14 +33,10 @@ pub mod engine;
 pub mod fastpath;
 pub mod fragment;
 pub mod ftp;
-mod full_cone;
 pub mod group;
 pub mod injected_bug;
 pub mod nat;
-pub mod nat_pings;
 pub mod packet;
-pub mod port_blocks;
-mod public_ports;
 pub mod route;
 pub mod session;
 pub mod splitmix;

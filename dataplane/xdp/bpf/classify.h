@@ -2,7 +2,7 @@
 //
 // Decides whether a frame is for the kernel or for the workers.
 
-// These two must match dataplane/src/nat_pings.rs.
+// These two must match dataplane/src/nat/pings.rs.
 #define FIRST_NAT_ICMP_ID 0xf000
 #define NAT_PING_BUCKET_BITS 5
 #define DHCP_SERVER 67

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api::PortDownCause;
 use tidegate_config::local_sockets::listening_udp_ports;
-use tidegate_dataplane::nat::ReplyIndex;
+use tidegate_dataplane::nat::index::ReplyIndex;
 use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_health::condition::Condition;
 use tidegate_netlink::{

@@ -1,4 +1,4 @@
-//! Assigns the blocks of source NAT ports to nodes (`dataplane/src/port_blocks.rs`).
+//! Assigns the blocks of source NAT ports to nodes (`dataplane/src/nat/port_blocks.rs`).
 //!
 //! Each block has exactly one owner. When a node joins, some blocks are reserved for it, and it receives them
 //! once their owner has stopped allocating from them. A node failure moves no blocks, because the node may
@@ -8,7 +8,7 @@
 use super::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 
 /// The ownership of one port block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

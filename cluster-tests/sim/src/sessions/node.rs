@@ -15,8 +15,8 @@ use tidegate_dataplane::engine::{
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::group::ActiveGroups;
 use tidegate_dataplane::names::NameRegistry;
-use tidegate_dataplane::nat::ReplyIndex;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::index::ReplyIndex;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;

@@ -3,7 +3,7 @@
 use super::uplinks::{UplinkLayout, UplinkPlan};
 use crate::net::Impairments;
 use crate::rng::Rng;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::failure_detector::DetectorConfig;
 

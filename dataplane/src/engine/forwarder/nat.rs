@@ -13,7 +13,7 @@ use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
 use crate::engine::{ShardState, Verdict};
 use crate::names::ZoneId;
-use crate::nat::SessionLocation;
+use crate::nat::index::SessionLocation;
 use crate::packet::{L4, Packet};
 use crate::route::{Egress, PortId, RouteKey, RouteResolution, TUNNEL_PORT};
 use crate::table::SlotId;

@@ -9,7 +9,7 @@ use crate::engine::ShardState;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, PortRange, Shortage};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 use crate::time::Now;
 
 impl NatSelector<'_> {

@@ -2,7 +2,7 @@
 //! depends only on the host and port, and so is the same on every node.
 
 use crate::addr::{Addr, Tuple, proto};
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 use crate::splitmix;
 
 /// Number of alternative ports to try in each range.

@@ -7,7 +7,7 @@ use super::unanswered::SourcePrefix;
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::hot_flag;
 use crate::engine::sessions::Sessions;
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 use crate::session::State;
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;

@@ -11,7 +11,7 @@ use super::{NatReservation, NatState, source_endpoint_hash};
 use crate::addr::Tuple;
 use crate::engine::sessions::Sessions;
 use crate::injected_bug::{InjectedBug, is_injected};
-use crate::nat::QuarantinedTuple;
+use crate::nat::index::QuarantinedTuple;
 use crate::session::State;
 use crate::session::owner::ClusterLivenessView;
 use crate::session::record::cold_flag;

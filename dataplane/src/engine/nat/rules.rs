@@ -3,8 +3,8 @@
 use super::NatState;
 use crate::addr::{Tuple, proto};
 use crate::engine::sessions::Sessions;
-use crate::full_cone::TransportEndpoint;
 use crate::names::ZoneId;
+use crate::nat::full_cone::TransportEndpoint;
 use crate::route::RouteSnapshot;
 use crate::session::record::cold_flag;
 use crate::session::replica::ParentSession;

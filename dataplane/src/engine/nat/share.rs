@@ -9,7 +9,7 @@ use crate::addr::{Addr, Tuple};
 use crate::engine::limits::{CountChange, KeyHash, KeyKind, LimitHit, LimitKind, NewFlow};
 use crate::engine::sessions::Sessions;
 use crate::names::ZoneId;
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 use crate::route::RouteSnapshot;
 use crate::session::record::count_flag;
 use crate::splitmix;

@@ -3,7 +3,7 @@
 use super::NatState;
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::limits::CountChange;
-use crate::public_ports::{HostSocket, PublicPorts};
+use crate::nat::public_ports::{HostSocket, PublicPorts};
 use crate::splitmix;
 
 impl NatState {

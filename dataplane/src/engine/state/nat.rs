@@ -2,9 +2,9 @@
 
 use crate::engine::ShardState;
 use crate::engine::packet_context::PacketContext;
-use crate::nat::ReplyIndex;
-use crate::nat_pings::NatPingTable;
-use crate::port_blocks::PortBlocks;
+use crate::nat::index::ReplyIndex;
+use crate::nat::pings::NatPingTable;
+use crate::nat::port_blocks::PortBlocks;
 use crate::time::Now;
 use std::sync::Arc;
 use tidegate_rules::TranslatedDestination;

@@ -4,7 +4,7 @@
 use super::*;
 use crate::addr::Tuple;
 use crate::group::{ActiveGroups, GroupId, VirtualAddress, VirtualAddresses};
-use crate::nat::ReplyIndex;
+use crate::nat::index::ReplyIndex;
 use crate::packet::{self, L4, ParseOptions};
 use std::collections::BTreeSet;
 
@@ -304,7 +304,7 @@ fn hosts_share_interface_address() {
         assert_eq!((verdict, parse_output(&reply).tuple.dst_port), (Verdict::Transmit(OUT), sport));
     }
     let (_, request) = lab.process(OUT, echo(CLIENT, SERVER, false, 7));
-    assert!(parse_output(&request).tuple.src_port >= crate::nat_pings::FIRST_NAT_ICMP_ID);
+    assert!(parse_output(&request).tuple.src_port >= crate::nat::pings::FIRST_NAT_ICMP_ID);
     // A packet that matches no session is dropped.
     let stray = tuple(SERVER, 53, interface_address, 5000, proto::UDP);
     assert_eq!(drop_reason(lab.verdict(IN, packet_for_tuple(&stray, 0, (0, 0)))), DropReason::NatMismatch);

@@ -288,7 +288,7 @@ fn full_cone_accepts_any_remote_host() {
 fn local_program_ports_are_not_allocated() {
     let mut lab =
         EngineLab::new(&policy_with_nat("[[source_nat]]\nname = \"all\"\naddress = \"interface\""), 1000);
-    let reply_index = Arc::new(crate::nat::ReplyIndex::new(1, 1000));
+    let reply_index = Arc::new(crate::nat::index::ReplyIndex::new(1, 1000));
     reply_index.allocate_memory();
     lab.engine.shard_state.set_shared_reply_index(reply_index.clone());
     reply_index.set_local_udp_ports([4500]);

@@ -5,7 +5,7 @@ use aya::maps::{Map, MapData};
 use aya_obj::generated::{BPF_F_MMAPABLE, bpf_map_type::BPF_MAP_TYPE_ARRAY};
 use std::io;
 use std::sync::LazyLock;
-use tidegate_dataplane::nat_pings::{NAT_PING_WORDS, NatPingTable};
+use tidegate_dataplane::nat::pings::{NAT_PING_WORDS, NatPingTable};
 
 pub(super) const MAP_NAME: &str = "nat_pings";
 

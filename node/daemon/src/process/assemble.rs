@@ -50,8 +50,8 @@ use tidegate_config::{
 use tidegate_dataplane::engine::{Engine, EngineConfig, EngineEvent, SharedAlgState, SharedLimitState};
 use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::group::ActiveGroups;
-use tidegate_dataplane::nat::ReplyIndex;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::index::ReplyIndex;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::route::{PortId, PortSet};
 use tidegate_dataplane::time::UptimeClock;

@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidegate_dataplane::engine::{Engine, ReplicationConfig, ReplicationMemory, SessionFilter, ShardState};
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::ShardMessage;

@@ -4,7 +4,7 @@
 use super::NodeReplicationState;
 use std::time::Duration;
 use tidegate_dataplane::engine::Engine;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::cluster::Command;
 use tidegate_sync::replication::ShardMessage;

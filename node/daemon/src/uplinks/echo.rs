@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::LazyLock;
 use tidegate_dataplane::addr::proto;
-use tidegate_dataplane::nat_pings::FIRST_NAT_ICMP_ID;
+use tidegate_dataplane::nat::pings::FIRST_NAT_ICMP_ID;
 use tidegate_dataplane::packet::checksum::{fold_and_complement, ones_complement_sum, pseudo_header_sum};
 use tidegate_netlink::UplinkHop;
 use tokio::net::UdpSocket;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{IdleQuery, PeerIndex};
 use tidegate_dataplane::names::NameRegistry;
-use tidegate_dataplane::port_blocks::PortBlocks;
+use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_dataplane::session::record::SessionId;
 use tidegate_dataplane::session::replica::{

@@ -4,7 +4,7 @@ use crate::addr::Tuple;
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::{ShardState, shard_for_flow_hash};
-use crate::full_cone::TransportEndpoint;
+use crate::nat::full_cone::TransportEndpoint;
 use crate::route::TUNNEL_PORT;
 use crate::session::State;
 use crate::session::owner::NodeIncarnation;

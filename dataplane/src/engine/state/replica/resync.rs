@@ -3,7 +3,7 @@
 
 use crate::engine::ShardState;
 use crate::engine::replication::{PeerIndex, ResyncAction};
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 use crate::session::EndReason;
 use crate::session::owner::NodeIncarnation;
 use crate::session::replica::DeletionRecord;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::group::{ActiveGroups, GroupId};
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 
 const GROUPS: &str = r#"
 [[group]]

@@ -171,7 +171,7 @@ fn survivor_reuses_held_ports_of_its_address() {
         let last = dns_flow(OFFICE_HOST, RESOLVER, 0);
         let ports: Vec<u16> = crate::engine::forwarder::port_order::candidate_ports(
             &last,
-            crate::port_blocks::PortBlocks::ALL,
+            crate::nat::port_blocks::PortBlocks::ALL,
             true,
         )
         .collect();

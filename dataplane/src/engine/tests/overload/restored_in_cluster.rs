@@ -43,7 +43,7 @@ fn running_peer_receives_restored_session() {
     let (policy, flow) = (policy_with(SOURCE_NAT), http_flow(OFFICE_HOST, REMOTE_SERVER, 0));
     for (node, peer) in [(1, 2), (2, 1)] {
         let (mut c, record) = (overload_pair(&policy), saved(&policy, &flow));
-        c.node(node).engine.shard_state.set_snat_port_blocks(crate::port_blocks::PortBlocks::NONE);
+        c.node(node).engine.shard_state.set_snat_port_blocks(crate::nat::port_blocks::PortBlocks::NONE);
         assert!(restore(c.node(node), &record));
         hand_over(&mut c, node);
         let reply: Tuple = record.origin.nat_endpoints.unwrap().tuple(flow.protocol).reversed();

@@ -3,7 +3,7 @@
 use super::*;
 use crate::addr::Tuple;
 use crate::engine::tests::nat::{packet_for_tuple, parse_output, pool_nat_policy, send_udp_query, tuple};
-use crate::port_blocks::PortBlocks;
+use crate::nat::port_blocks::PortBlocks;
 
 /// Creates two nodes. Node 1 allocates from the odd port blocks, and node 2 from the even ones.
 fn nat_cluster() -> EngineCluster {

@@ -13,8 +13,8 @@
 //! `insert_replica` for a session that another node translated, and `find` to look up a reply.
 
 use crate::addr::{Addr, Tuple};
-use crate::full_cone::FullConeTable;
-use crate::public_ports::PublicPorts;
+use crate::nat::full_cone::FullConeTable;
+use crate::nat::public_ports::PublicPorts;
 use crate::table::SlotId;
 use std::hint::black_box;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};

@@ -2,7 +2,7 @@
 //! its own blocks, so two nodes never allocate the same port and need not coordinate each allocation.
 
 use crate::addr::proto;
-use crate::nat_pings::FIRST_NAT_ICMP_ID;
+use crate::nat::pings::FIRST_NAT_ICMP_ID;
 
 /// The lowest block from which ports and ICMP identifiers are allocated. The ports below it (0-1023) are
 /// reserved for services.
