@@ -138,10 +138,17 @@ impl Nat64Rules {
         self.entries.iter().position(matches).map(|index| (index, self.entries[index].address))
     }
 
+    pub fn has_entry_from(&self, zone: ZoneId) -> bool {
+        self.entries_from(zone).next().is_some()
+    }
+
     pub(crate) fn prefixes_from(&self, zone: ZoneId) -> Vec<Nat64Prefix> {
         let mut seen: BTreeSet<Nat64Prefix> = BTreeSet::new();
-        let entries = self.entries.iter().filter(|it| it.zones[0].is_none_or(|own| own == zone));
-        entries.map(|it| it.prefix).filter(|prefix| seen.insert(*prefix)).collect()
+        self.entries_from(zone).map(|it| it.prefix).filter(|prefix| seen.insert(*prefix)).collect()
+    }
+
+    fn entries_from(&self, zone: ZoneId) -> impl Iterator<Item = &CompiledEntry> {
+        self.entries.iter().filter(move |it| it.zones[0].is_none_or(|own| own == zone))
     }
 
     /// Returns the destination zone of each entry, or `None` for any zone.

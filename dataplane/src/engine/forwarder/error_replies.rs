@@ -48,7 +48,7 @@ impl Forwarder {
 
 impl Transmitter<'_> {
     /// Answers a packet with a TCP RST or an ICMP unreachable, subject to the rate limit. Used for `reject`
-    /// rules (J1) and for TCP segments that have no session.
+    /// rules (J1), for flows that NAT64 refuses, and for TCP segments that have no session.
     pub(super) fn send_reset_or_unreachable(
         &mut self,
         state: &mut ShardState,

@@ -1,18 +1,20 @@
 //! NAT64 in the forwarder (`docs/internals/nat64.md`): refuses the flows that must not be translated, and sends the
 //! translated packets.
 
+use super::new_flow::first_packet_drop_reason;
 use super::{FlowDecider, Transmitter};
 use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::flow_steps::Nat64Refusal;
-use crate::engine::packet_context::PacketContext;
+use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::path::FirstHop;
 use crate::engine::{ShardState, Verdict};
+use crate::names::ZoneId;
 use crate::packet::rewrite::NatRewrite;
-use crate::packet::{Packet, is_martian_v4, nat64};
+use crate::packet::{L4, Packet, is_martian_v4, nat64};
 use crate::route::{Egress, TUNNEL_PORT};
 use crate::splitmix;
-use tidegate_rules::Nat64Prefix;
+use tidegate_rules::{Action, Nat64Prefix, PolicyDecision, TimedRules};
 
 impl FlowDecider<'_> {
     /// Checks the addresses and the protocol of a first packet, whether or not it is for a NAT64 prefix.
@@ -45,6 +47,41 @@ impl FlowDecider<'_> {
         } else {
             Ok(())
         }
+    }
+
+    /// Returns true if the sender of a refused packet may get an error, so that a host with both families tries IPv4.
+    /// Strangers must not learn the prefix, so its zone must have an entry, or the rules must permit the flow.
+    #[cold]
+    pub(super) fn may_answer_refusal(
+        &self,
+        state: &ShardState,
+        ctx: &PacketContext,
+        refusal: Nat64Refusal,
+    ) -> bool {
+        let Some(policy) = state.policy().filter(|_| !self.is_policy_behind) else { return false };
+        if refusal == Nat64Refusal::SourceInPrefix
+            || first_packet_drop_reason(state, ctx).is_some()
+            || matches!(ctx.packet.l4_info, L4::Tcp(_)) && !is_opening_packet(ctx)
+        {
+            return false;
+        }
+        let to_zone: Option<ZoneId> = ctx.best_egress_zone(&state.routes);
+        // Without a route, no rule applies, but a block still does.
+        let decision: PolicyDecision =
+            policy.evaluate_with_timed_rules(ctx.flow(to_zone.unwrap_or(ctx.zone)), TimedRules::Active);
+        let is_permitted: bool = to_zone.is_some() && decision.action == Action::Permit;
+        let has_entry: bool = state.nat.nat_rules().is_some_and(|nat| nat.nat64().has_entry_from(ctx.zone));
+        let hops_back = state.routes.offered_hops(&ctx.reply_route_key(None)).ok();
+        (has_entry || is_permitted)
+            && !decision.is_address_blocked
+            && !state.router().paths().fails_reverse_path_check(policy, ctx, ctx.packet.tuple.dst)
+            && !self.has_forged_source(
+                state,
+                policy,
+                ctx,
+                is_permitted && decision.skips_tcp_checks,
+                hops_back,
+            )
     }
 }
 

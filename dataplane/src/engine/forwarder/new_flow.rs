@@ -188,24 +188,26 @@ impl FlowDecider<'_> {
         let source_scope: RouteScope = hops_back.map_or(RouteScope::Unknown, |hops| {
             state.routes.scope_of_hops_in_zone(hops, reply.dst, ctx.zone)
         });
-        let flow = PermittedFlow { route, hop, source_scope, decision, pinhole_match };
-        if self.has_forged_source(state, policy, ctx, &flow, hops_back)
+        // A pinhole admits only the host of a running connection, from that connection's zone.
+        let is_exempt: bool = decision.skips_tcp_checks || pinhole_match.is_some();
+        if self.has_forged_source(state, policy, ctx, is_exempt, hops_back)
             || state.router().paths().is_reply_forbidden(ctx, addressed, &hop)
         {
             return Err(Refusal::Silent(DropReason::ReversePath));
         }
-        Ok(flow)
+        Ok(PermittedFlow { route, hop, source_scope, decision, pinhole_match })
     }
 
     /// Returns true if the source is an address of the firewall, or belongs to an inside network of another zone. This
-    /// follows the rules, because one with `tcp_checks = false` declares that its replies take another path.
-    #[inline]
-    fn has_forged_source(
+    /// follows the rules, because one with `tcp_checks = false` declares that its replies take another path. Its flows
+    /// are exempt from the narrow check.
+    #[inline(always)]
+    pub(super) fn has_forged_source(
         &self,
         state: &ShardState,
         policy: &Policy,
         ctx: &PacketContext,
-        flow: &PermittedFlow,
+        is_exempt: bool,
         hops_back: Option<OfferedHops<'_>>,
     ) -> bool {
         let source: Addr = ctx.packet.tuple.src;
@@ -220,8 +222,7 @@ impl FlowDecider<'_> {
             ReversePath::Off => false,
             // The route to a virtual address leads into its zone, so the strict check has passed it.
             ReversePath::Strict => is_own(),
-            // A pinhole admits only the host of a running connection, from that connection's zone.
-            ReversePath::Narrow if flow.decision.skips_tcp_checks || flow.pinhole_match.is_some() => false,
+            ReversePath::Narrow if is_exempt => false,
             ReversePath::Narrow => {
                 hops_back.is_some_and(|hops| {
                     state.routes.is_inside_other_zone(

@@ -111,6 +111,10 @@ impl Forwarder {
             Refusal::Denied(decision, target) => {
                 self.report_denial(state, frame.data(), ctx, decision, target, now)
             }
+            Refusal::Nat64(refusal) if self.decider().may_answer_refusal(state, ctx, refusal) => {
+                self.transmitter().send_reset_or_unreachable(state, frame.data(), ctx, now);
+                Verdict::Drop(reason)
+            }
             Refusal::VirtualAddress | Refusal::Nat64(_) | Refusal::Silent(_) => Verdict::Drop(reason),
         }
     }

@@ -27,7 +27,95 @@ fn own_and_reserved_addresses_are_refused() {
         assert_eq!(site.try_start(Lan, to(&format!("64:ff9b::{address}"))), REFUSED, "{address}");
         assert_eq!(site.start(Lan, to(&format!("fd81:64::{address}"))).received.dst, ip(address));
     }
-    assert!(site.take_generated().is_empty());
+}
+
+/// Sends a frame that NAT64 refuses, and returns true if its sender gets a reset or an error for it.
+#[track_caller]
+fn is_answered(site: &mut Site, from: Neighbour, tuple: Tuple, tcp_flags: u8) -> bool {
+    let frame = match tuple.protocol {
+        proto::ICMPV6 => frames::echo(&tuple),
+        _ => frames::transport(&tuple, tcp_flags, (1000, 0), ""),
+    };
+    // Let the rate limit recover, so that it explains no silence.
+    site.wait_ms(20);
+    assert_eq!(site.send(from, frame).err(), REFUSED.err(), "{tuple:?}");
+    let generated = site.take_generated();
+    for (to, answer) in &generated {
+        assert_eq!((*to, answer.tuple.dst), (from, tuple.src));
+        match answer.l4_info {
+            L4::Tcp(segment) => assert_eq!((answer.tuple, segment.flags), (tuple.reversed(), RST | ACK)),
+            // Linux hides "no route" (code 0) from an ordinary UDP socket.
+            L4::IcmpError(error) => {
+                assert!(error.code != 0 && error.quoted_tuple.dst == tuple.dst, "{error:?}")
+            }
+            _ => panic!("{answer:?}"),
+        }
+    }
+    generated.len() == 1
+}
+
+fn syn_to(address: &str) -> Tuple {
+    Tuple { protocol: proto::TCP, ..to(address) }
+}
+
+// Fails if a host with both families waits for its timeout before it tries IPv4.
+#[test]
+fn zone_with_an_entry_learns_of_every_refusal() {
+    let entry = NAT64.replace("from = \"inside\"\n[[", "from = 'inside'\ndestination = '203.0.113.9'\n[[");
+    let mut site = site_with(&entry);
+    set_rules(&mut site, &rule("deny", "source = 'any'\ndestination = 'any'"), &entry);
+    for server in ["10.9.0.1", "127.0.0.1", "192.0.2.2", PUBLIC_A[V4], "203.0.113.10"] {
+        let address = format!("64:ff9b::{server}");
+        for tuple in [syn_to(&address), to(&address), ping_to(&address)] {
+            assert!(is_answered(&mut site, Lan, tuple, SYN), "{tuple:?}");
+        }
+    }
+    assert!(is_answered(&mut site, Lan, Tuple { protocol: 136, ..to(EMBEDDED_REMOTE) }, SYN));
+}
+
+// Fails if a stranger can discover the prefix, or if a zone without NAT64 hangs behind a shared DNS64.
+#[test]
+fn zone_without_an_entry_is_answered_only_for_permitted_flows() {
+    let entry = NAT64.replace("from = \"inside\"\n[[", "from = 'backup'\n[[");
+    let mut site = site_with(&entry);
+    for address in [EMBEDDED_REMOTE, "64:ff9b::10.9.0.1"] {
+        assert!(is_answered(&mut site, Lan, syn_to(address), SYN), "{address}");
+        assert!(!is_answered(&mut site, Lan, Tuple { dst_port: 25, ..syn_to(address) }, SYN), "{address}");
+    }
+    site.set_routes(&[], &[]);
+    assert!(
+        !is_answered(&mut site, Lan, syn_to("64:ff9b::10.9.0.1"), SYN),
+        "no rule applies without a route"
+    );
+}
+
+// Fails if the error can be reflected at another host, or reaches one that the firewall must ignore.
+#[test]
+fn forged_blocked_and_stray_packets_get_no_answer() {
+    let everywhere = NAT64.replace("from = \"inside\"\n[[", "from = 'any'\n[[");
+    let (mut site, syn) = (site_with(&everywhere), syn_to("64:ff9b::10.9.0.1"));
+    assert!(is_answered(&mut site, Lan, syn, SYN));
+    for flags in [ACK, RST, SYN | ACK] {
+        assert!(!is_answered(&mut site, Lan, syn, flags), "{flags}");
+    }
+    assert!(!is_answered(&mut site, Lan, Tuple { src: ip(EMBEDDED_REMOTE), ..syn }, SYN));
+    assert!(!is_answered(&mut site, ProviderA, syn, SYN), "the source belongs to the LAN");
+
+    let stranger = Tuple { src: ip(REMOTE[V6]), ..syn };
+    assert!(is_answered(&mut site, Lan, stranger, SYN));
+    let strict = format!("{BASE_POLICY}{everywhere}").replace("[[zone]]", "[[zone]]\nreverse_path = true");
+    site.active().set_policy(&strict);
+    assert!(!is_answered(&mut site, Lan, stranger, SYN));
+
+    site.active().engine.forwarder.set_policy_behind(true);
+    assert!(!is_answered(&mut site, Lan, syn, SYN));
+    site.active().engine.forwarder.set_policy_behind(false);
+    assert!(is_answered(&mut site, Lan, syn, SYN));
+    for prefix in ["fd81:2::10/128", "10.9.0.1/32"] {
+        let blocked_addresses = Arc::new(AddressRanges::from_prefixes(&[prefix.parse().unwrap()]));
+        site.active().set_address_lists(AddressListSnapshot { blocked_addresses, ..Default::default() });
+        assert!(!is_answered(&mut site, Lan, syn, SYN), "{prefix}");
+    }
 }
 
 // Fails if a packet with an address in the prefix follows the IPv6 default route.
