@@ -75,9 +75,10 @@ drop_reasons! {
     /// The fragment is an exact duplicate of an earlier one.
     FragmentDuplicate = "fragment_duplicate",
     /// Too many fragments are already waiting for the first fragment of their datagram. There is a limit per
-    /// datagram and a total limit.
+    /// datagram and a total limit. With NAT64, too many UDP datagrams without a checksum may be incomplete.
     FragmentQueueFull = "fragment_queue_full",
-    /// The first fragment of the datagram did not arrive in time (`fragments.timeout_ms`).
+    /// The first fragment of the datagram did not arrive in time (`fragments.timeout_ms`). With NAT64, it can be any
+    /// fragment of a UDP datagram without a checksum.
     FragmentTimeout = "fragment_timeout",
     /// The fragment cache was full (`fragments.datagrams`), so a datagram was evicted and its queued
     /// fragments were dropped.

@@ -78,7 +78,6 @@ use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
 use crate::engine::{EngineConfig, EngineError, PacketOutbox, ShardState, SynCookieSecret};
 use crate::fragment::FragmentCache;
 use crate::group::{ActiveGroups, VirtualAddresses};
-use siphasher::sip::SipHasher13;
 use std::sync::Arc;
 use tidegate_rules::GatewayListenConfig;
 
@@ -110,8 +109,7 @@ pub struct Forwarder {
     error_reply_limits: error_replies::ErrorReplyLimits,
     logged_denials: logged_denials::LoggedDenials,
     syn_cookie_secret: SynCookieSecret,
-    /// The state of the generator from which NAT64 takes the identifications of IPv4 packets.
-    ipv4_id_state: u64,
+    nat64: nat64::Nat64State,
     pub(in crate::engine) fragment_cache: FragmentCache,
     pub(in crate::engine) streams_awaiting_template: StreamsAwaitingTemplate,
     multicast_first_sync: multicast::FirstSyncWait,
@@ -135,7 +133,7 @@ struct FlowDecider<'a> {
 struct Transmitter<'a> {
     outbox: &'a mut PacketOutbox,
     error_reply_limits: &'a mut error_replies::ErrorReplyLimits,
-    ipv4_id_state: &'a mut u64,
+    nat64: &'a mut nat64::Nat64State,
     /// An ICMP error may come from a group's address.
     virtual_addresses: &'a VirtualAddressState,
 }
@@ -153,8 +151,8 @@ impl Forwarder {
 
     #[inline(always)]
     fn transmitter(&mut self) -> Transmitter<'_> {
-        let Forwarder { outbox, error_reply_limits, ipv4_id_state, virtual_addresses, .. } = self;
-        Transmitter { outbox, error_reply_limits, ipv4_id_state, virtual_addresses }
+        let Forwarder { outbox, error_reply_limits, nat64, virtual_addresses, .. } = self;
+        Transmitter { outbox, error_reply_limits, nat64, virtual_addresses }
     }
 
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that
@@ -205,8 +203,7 @@ impl Forwarder {
             error_reply_limits: error_replies::ErrorReplyLimits::new(config.icmp_errors_per_s),
             logged_denials: logged_denials::LoggedDenials::default(),
             syn_cookie_secret: SynCookieSecret { key: config.hash_key, time_slot: 0 },
-            ipv4_id_state: SipHasher13::new_with_keys(config.hash_key[0], config.hash_key[1])
-                .hash(&config.shard_index.to_be_bytes()),
+            nat64: nat64::Nat64State::new(config),
             fragment_cache,
             streams_awaiting_template: StreamsAwaitingTemplate::default(),
             multicast_first_sync: multicast::FirstSyncWait::default(),

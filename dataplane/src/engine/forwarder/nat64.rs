@@ -8,13 +8,36 @@ use crate::drops::DropReason;
 use crate::engine::flow_steps::Nat64Refusal;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::path::FirstHop;
-use crate::engine::{ShardState, Verdict};
+use crate::engine::{EngineConfig, ShardState, Verdict};
 use crate::names::ZoneId;
+use crate::packet::nat64::{FirstFrame, MissingChecksums, TranslatedPacket};
 use crate::packet::rewrite::NatRewrite;
 use crate::packet::{L4, Packet, is_martian_v4, nat64};
-use crate::route::{Egress, TUNNEL_PORT};
+use crate::route::{Egress, PortId, TUNNEL_PORT};
 use crate::splitmix;
+use crate::time::Now;
+use siphasher::sip::SipHasher13;
 use tidegate_rules::{Action, Nat64Prefix, PolicyDecision, TimedRules};
+
+/// What the translator keeps between packets.
+pub(super) struct Nat64State {
+    /// The state of the generator of the identifications of IPv4 packets.
+    ipv4_id_state: u64,
+    missing_checksums: MissingChecksums,
+}
+
+impl Nat64State {
+    pub(super) fn new(config: &EngineConfig) -> Nat64State {
+        let hasher = SipHasher13::new_with_keys(config.hash_key[0], config.hash_key[1]);
+        let ipv4_id_state: u64 = hasher.hash(&config.shard_index.to_be_bytes());
+        Nat64State { ipv4_id_state, missing_checksums: MissingChecksums::default() }
+    }
+
+    #[inline]
+    pub(super) fn drop_incomplete_datagrams(&mut self, state: &mut ShardState, now: Now) {
+        (0..self.missing_checksums.expire(now)).for_each(|_| state.count_drop(DropReason::FragmentTimeout));
+    }
+}
 
 impl FlowDecider<'_> {
     /// Checks the addresses and the protocol of a first packet, whether or not it is for a NAT64 prefix.
@@ -125,8 +148,8 @@ impl Transmitter<'_> {
         if egress.is_relay || egress.port == TUNNEL_PORT {
             return refused;
         }
-        *self.ipv4_id_state = self.ipv4_id_state.wrapping_add(splitmix::GOLDEN_GAMMA);
-        let ipv4_id: u16 = splitmix::finalize(*self.ipv4_id_state) as u16;
+        self.nat64.ipv4_id_state = self.nat64.ipv4_id_state.wrapping_add(splitmix::GOLDEN_GAMMA);
+        let ipv4_id: u16 = splitmix::finalize(self.nat64.ipv4_id_state) as u16;
         if rewrite.quoted_packet_tuple.is_some() {
             let write =
                 |out: &mut [u8]| nat64::translate_error(out, data, packet, rewrite, ipv4_id, egress.mtu);
@@ -141,16 +164,56 @@ impl Transmitter<'_> {
                 return refused;
             };
             let frame_count: usize = translated.remaining_frame_count();
-            if frame_count > self.outbox.free_forwarding_slots()
-                || !(0..frame_count)
-                    .all(|_| self.outbox.push_forwarded(egress.port, |out| translated.write_next(out)))
+            let is_later_fragment: bool = packet.l4_info == L4::LaterFragment;
+            if frame_count + usize::from(is_later_fragment) > self.outbox.free_forwarding_slots() {
+                return Verdict::Drop(DropReason::TransmitFull);
+            }
+            if is_later_fragment {
+                self.release_first_frame(state, &translated, egress.port);
+            } else if translated.lacks_checksum()
+                && self.hold_first_frame(state, &mut translated, packet).is_none()
+            {
+                return refused;
+            }
+            if !(0..translated.remaining_frame_count())
+                .all(|_| self.outbox.push_forwarded(egress.port, |out| translated.write_next(out)))
             {
                 return Verdict::Drop(DropReason::TransmitFull);
             }
             state.counters.packets_fragmented += u64::from(frame_count > 1);
+            if translated.lacks_checksum() {
+                return Verdict::Consumed;
+            }
         }
         state.counters.forwarded_packets += 1;
         state.counters.forwarded_bytes += u64::from(packet.ip_len());
         Verdict::Consumed
+    }
+
+    /// Keeps the first frame of `fragment` until its checksum is known. It counts as forwarded only then.
+    #[cold]
+    fn hold_first_frame(
+        &mut self,
+        state: &mut ShardState,
+        fragment: &mut TranslatedPacket<'_>,
+        received: &Packet,
+    ) -> Option<()> {
+        let deadline = Now(state.clock.0 + u64::from(state.config.fragment_config.timeout_ms));
+        if self.nat64.missing_checksums.hold(FirstFrame::take(fragment, received.ip_len(), deadline)?) {
+            state.count_drop(DropReason::FragmentQueueFull);
+        }
+        Some(())
+    }
+
+    /// Sends the first frame of a datagram that waits for its checksum, if `fragment` completes it.
+    #[cold]
+    fn release_first_frame(&mut self, state: &mut ShardState, fragment: &TranslatedPacket<'_>, port: PortId) {
+        let Some(first) = self.nat64.missing_checksums.add(fragment) else { return };
+        if self.outbox.push_forwarded(port, |out| first.write(out, fragment)) {
+            state.counters.forwarded_packets += 1;
+            state.counters.forwarded_bytes += u64::from(first.received_len);
+        } else {
+            state.count_drop(DropReason::TransmitFull);
+        }
     }
 }

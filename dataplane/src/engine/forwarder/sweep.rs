@@ -22,6 +22,7 @@ impl Forwarder {
         state.sessions.expiry_mut().advance_clock(now);
         state.sync_fastpath();
         self.fragment_cache.expire(now);
+        self.nat64.drop_incomplete_datagrams(state, now);
         state.maintain_alg(now);
         state.admission().end_displaced_nat_sessions();
         state.nat.expire_nat_quarantine(&mut state.sessions, state.cluster_view.as_deref(), state.clock);

@@ -7,7 +7,7 @@ use crate::packet::parse;
 const MORE_FRAGMENTS: u16 = 0x2000;
 
 /// Splits an IPv4 frame into fragments of `size` payload bytes (a multiple of 8).
-fn split_into_fragments(frame: &[u8], size: usize) -> Vec<Vec<u8>> {
+pub(super) fn split_into_fragments(frame: &[u8], size: usize) -> Vec<Vec<u8>> {
     let payload = &frame[34..];
     let count = payload.len().div_ceil(size);
     let to_fragment = |(n, part): (usize, &[u8])| {
@@ -59,7 +59,7 @@ fn send_all(lab: &mut EngineLab, port: PortId, frames: Vec<Vec<u8>>) -> Vec<Vec<
     forwarded
 }
 
-fn resubmit_fragment(
+pub(super) fn resubmit_fragment(
     lab: &mut EngineLab,
     port: PortId,
     bytes: Vec<u8>,

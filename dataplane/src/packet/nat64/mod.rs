@@ -8,13 +8,16 @@
 //! | This module | Ordinary packets and fragments, and the MTU |
 //! | `ip_header` | The IP header |
 //! | `upper_layer` | Ports, echo types and checksums |
+//! | `missing_checksums` | The checksums of fragmented UDP datagrams that have none |
 //! | `icmp_error` | ICMP errors and the packets that they quote |
 
 mod icmp_error;
 mod ip_header;
+mod missing_checksums;
 mod upper_layer;
 
 pub use icmp_error::translate_error;
+pub use missing_checksums::{FirstFrame, MissingChecksums, WAITING_DATAGRAMS_MAX};
 
 use super::{Fragment, L4, Packet, ethernet, ipv4};
 use crate::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
@@ -69,6 +72,7 @@ pub struct TranslatedPacket<'a> {
     fields: IpFields,
     remaining_payload: &'a [u8],
     payload_len_per_frame: usize,
+    lacks_checksum: bool,
 }
 
 /// Prepares the translation of `packet` into one with the addresses and ports of `tuple`. It must be no ICMP error,
@@ -90,6 +94,8 @@ pub fn translate<'a>(
     let ip: &[u8] = headers.get(packet.l3_offset.into()..)?;
     let mut fields: IpFields = IpFields::read(ip)?;
     if let Some(fragment) = packet.fragmentation.info() {
+        // The total length of an IPv4 datagram includes its header, so it has room for less than an IPv6 one.
+        u16::try_from(ipv4::HEADER_LEN + fragment.offset as usize + payload.len()).ok()?;
         fields.id = fragment.id;
         fields.fragment =
             Some(FragmentPosition { offset: fragment.offset, has_more: fragment.more_fragments });
@@ -99,21 +105,39 @@ pub fn translate<'a>(
     if packet.l4_info != L4::LaterFragment {
         upper_layer::translate_header(payload, payload.len(), ip_header::addresses(ip)?, tuple)?;
     }
-    if packet.is_v4 && packet.l4_info == L4::Udp && fields.fragment.is_none() {
-        upper_layer::add_missing_udp_checksum(payload, tuple)?;
+    let lacks_checksum: bool = packet.is_v4
+        && packet.l4_info == L4::Udp
+        && upper_layer::add_missing_udp_checksum(payload, tuple).is_none();
+    if lacks_checksum && fields.fragment.is_none() {
+        return None;
     }
-    // No router fragments an IPv6 packet, and a sender without DF does not listen for a smaller MTU.
-    let mtu = if packet.dont_fragment { egress_mtu } else { egress_mtu.min(IPV6_MTU_MIN) } as usize;
+    // No router fragments an IPv6 packet, and a sender without DF does not listen for a smaller MTU. A frame that must
+    // wait for its checksum has no room for more.
+    let may_be_large: bool = packet.dont_fragment && !lacks_checksum;
+    let mtu = if may_be_large { egress_mtu } else { egress_mtu.min(IPV6_MTU_MIN) } as usize;
     let mut payload_len_per_frame: usize = payload.len();
     if fields.header_len(tuple) + payload.len() > mtu {
         fields.fragment.get_or_insert_default();
         payload_len_per_frame = mtu.checked_sub(fields.header_len(tuple))? / 8 * 8;
     }
     let macs: &[u8; 12] = headers.first_chunk().filter(|_| payload_len_per_frame > 0)?;
-    Some(TranslatedPacket { macs, tuple: *tuple, fields, remaining_payload: payload, payload_len_per_frame })
+    Some(TranslatedPacket {
+        macs,
+        tuple: *tuple,
+        fields,
+        remaining_payload: payload,
+        payload_len_per_frame,
+        lacks_checksum,
+    })
 }
 
 impl TranslatedPacket<'_> {
+    /// Returns true for the first fragment of a UDP datagram that needs [`MissingChecksums`].
+    #[inline]
+    pub fn lacks_checksum(&self) -> bool {
+        self.lacks_checksum
+    }
+
     #[inline]
     pub fn remaining_frame_count(&self) -> usize {
         self.remaining_payload.len().div_ceil(self.payload_len_per_frame)

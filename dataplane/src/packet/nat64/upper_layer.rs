@@ -66,7 +66,8 @@ pub(super) fn translate_header(
     Some(())
 }
 
-/// Computes the checksum of a whole UDP datagram that has none, because IPv6 hosts require it.
+/// Computes the checksum of a UDP datagram that has none, because IPv6 hosts require it. Returns `None` if that takes
+/// more bytes than `datagram` has.
 #[inline]
 pub(super) fn add_missing_udp_checksum(datagram: &mut [u8], tuple: &Tuple) -> Option<()> {
     if let [_, _, _, _, high, low, 0, 0] = *datagram.first_chunk::<8>()? {

@@ -242,15 +242,16 @@ fn ipv4_packet_without_df_is_split_for_1280_bytes() {
 fn zero_udp_checksum_is_computed_towards_ipv6() {
     let [v4, v6] = fixed_sides();
     let datagram = |side: Side, mode| side.upper_layer(Kind::Udp, b"calling!", mode);
-    let send = |from: Side, to: Side, fragment_field| {
-        let frame =
-            IpBuilder { fragment_field, ..from.ip(Kind::Udp) }.frame(&datagram(from, ChecksumMode::Exact(0)));
+    let send = |from: Side, to: Side, fragment_field, len: usize| {
+        let frame = IpBuilder { fragment_field, ..from.ip(Kind::Udp) }
+            .frame(&datagram(from, ChecksumMode::Exact(0))[..len]);
         let sent = translate(&frame, &to.tuple(Kind::Udp), 1500).unwrap().remove(0);
-        sent[sent.len() - 16..].to_vec()
+        sent[sent.len() - len..].to_vec()
     };
-    assert_eq!(send(v4, v6, 0), datagram(v6, ChecksumMode::Correct));
-    assert_eq!(send(v4, v6, 0x2000), datagram(v6, ChecksumMode::Exact(0)));
-    assert_eq!(send(v6, v4, 0), datagram(v4, ChecksumMode::Exact(0)));
+    assert_eq!(send(v4, v6, 0, 16), datagram(v6, ChecksumMode::Correct));
+    assert_eq!(send(v4, v6, 0x2000, 16), datagram(v6, ChecksumMode::Correct), "the fragment has all of it");
+    assert_eq!(send(v4, v6, 0x2000, 8), datagram(v6, ChecksumMode::Exact(0))[..8]);
+    assert_eq!(send(v6, v4, 0, 16), datagram(v4, ChecksumMode::Exact(0)));
 }
 
 // Fails if a packet is sent whose checksum or offsets cannot be right in the other family.
@@ -287,4 +288,18 @@ fn echo_reply_of_zeros_gets_a_valid_checksum() {
     let frame = v6.ip(Kind::EchoReply).frame(&icmp_message(v6.addrs, 129, 0, &[0, 7, 0, 0]));
     let frames = translate(&frame, &Side { ports: [0, 0], ..v4 }.tuple(Kind::EchoReply), 1500).unwrap();
     assert_eq!(frames[0][34..], [0, 0, 0xff, 0xff, 0, 0, 0, 0]);
+}
+
+// Fails if the largest IPv6 datagram leaves as IPv4 fragments that end beyond 65,535 bytes.
+#[test]
+fn datagram_must_fit_ipv4() {
+    let [v4, v6] = fixed_sides();
+    let is_translated = |last_len: usize| {
+        let mut ip = v6.ip(Kind::Udp);
+        (ip.options_or_extensions, ip.protocol) = (fragment_header(ip.protocol, 65_000, false).to_vec(), 44);
+        let mut frame = ip.frame(&vec![7; last_len]);
+        let packet = parse(&frame).unwrap();
+        nat64::translate(&mut frame, &packet, &v4.tuple(Kind::Udp), NEW_IPV4_ID, 1500).is_some()
+    };
+    assert_eq!([515, 516].map(is_translated), [true, false]);
 }

@@ -1,5 +1,6 @@
 //! Tests for NAT64 at the site.
 
+mod fragments;
 mod leaks;
 mod packets;
 mod refusals;
