@@ -1,5 +1,6 @@
 //! Tests for virtual addresses: the replies that the active node sends, and that a standby sends none.
 
+mod departing_router;
 mod error_source;
 mod sharing;
 mod virtual_mac;

@@ -40,6 +40,14 @@ pub struct Advertised<T> {
     pub withdrawn: Vec<T>,
 }
 
+impl<T: PartialEq> Advertised<T> {
+    /// Says nothing about `values`.
+    pub fn omit(&mut self, values: &[T]) {
+        self.current.retain(|it| !values.contains(it));
+        self.withdrawn.retain(|it| !values.contains(it));
+    }
+}
+
 impl<T> Default for Advertised<T> {
     fn default() -> Self {
         Advertised { current: Vec::new(), withdrawn: Vec::new() }

@@ -180,7 +180,7 @@ impl VirtualAddressState {
             if progress.activation_number != 0 && active_groups.is_retired(progress.group, now) {
                 let mut routers =
                     configured.router_adverts.iter().filter(|router| router.group == progress.group);
-                if routers.all(|router| self.queue_router_advert(link, outbox, router, 0)) {
+                if routers.all(|router| self.withdraw_router(link, outbox, router, now)) {
                     progress.activation_number = 0;
                 }
             }
@@ -276,9 +276,28 @@ impl VirtualAddressState {
         for old_router in before.router_adverts.iter().filter(|router| !is_still_configured(router)) {
             let is_active = self.active_groups.activation_number(old_router.group, link.clock).is_some();
             if is_active && link.config.shard_index == 0 {
-                self.queue_router_advert(link, outbox, old_router, 0);
+                self.withdraw_router(link, outbox, old_router, link.clock);
             }
         }
+    }
+
+    /// Queues the last advertisement of a router that is removed or retired. Hosts keep resolvers and NAT64 prefixes by
+    /// value, not by router, so it omits those that another router still advertises. Returns false if the caller must retry.
+    fn withdraw_router(
+        &self,
+        link: &mut OnLink<'_>,
+        outbox: &mut PacketOutbox,
+        router: &RouterAdvertConfig,
+        now: Now,
+    ) -> bool {
+        let mut last: RouterAdvertConfig = router.clone();
+        for other in &self.configured.router_adverts {
+            if other.port == router.port && !self.active_groups.is_retired(other.group, now) {
+                last.settings.nat64_prefixes.omit(&other.settings.nat64_prefixes.current);
+                last.settings.resolvers.omit(&other.settings.resolvers.current);
+            }
+        }
+        self.queue_router_advert(link, outbox, &last, 0)
     }
 
     /// Queues one round's packets for an address. Returns false if the outbox is too full and the caller must retry.

@@ -1,0 +1,65 @@
+//! What the last advertisement of a router takes from the hosts.
+
+use super::*;
+use crate::packet::build::{Advertised, HostSettings};
+use tidegate_rules::Nat64Prefix;
+
+const SHARED_RESOLVER: &str = "fd01::53";
+/// The shared resolver, the resolver of group 2 alone, and the NAT64 prefix.
+const VALUES: [&str; 3] = [SHARED_RESOLVER, "fd01::2:53", "64:ff9b::"];
+
+fn configure(node: &mut VirtualAddressLab, groups: &[(u8, PortId)]) {
+    let router = |&(id, port): &(u8, PortId)| RouterAdvertConfig {
+        group: GroupId(id),
+        port,
+        link_local_source: ip(&format!("fe80::{id}")),
+        settings: HostSettings {
+            nat64_prefixes: Advertised { current: vec![Nat64Prefix::WELL_KNOWN], withdrawn: Vec::new() },
+            resolvers: Advertised {
+                current: [SHARED_RESOLVER, &format!("fd01::{id}:53")].map(|it| it.parse().unwrap()).to_vec(),
+                withdrawn: Vec::new(),
+            },
+            ..Default::default()
+        },
+    };
+    let router_adverts: Vec<_> = groups.iter().map(router).collect();
+    let addresses = router_adverts.iter().map(|it| VirtualAddress {
+        group: it.group,
+        port: it.port,
+        address: it.link_local_source,
+    });
+    let addresses = VirtualAddresses { addresses: addresses.collect(), router_adverts, ..Default::default() };
+    node.lab.engine.forwarder.set_virtual_addresses(&mut node.lab.engine.shard_state, Arc::new(addresses));
+}
+
+/// Lets group 2 depart from a node where it is active. Returns which of `VALUES` its last advertisement withdraws.
+fn withdrawn_by(other_port: PortId, depart: impl FnOnce(&mut VirtualAddressLab)) -> [bool; 3] {
+    let mut node = VirtualAddressLab::new();
+    configure(&mut node, &[(1, other_port), (2, OUT)]);
+    node.active_groups.activate(GroupId(2), 1);
+    node.collect_announcements(5_000);
+    depart(&mut node);
+    let [(_, OUT, frame)] = &node.collect_announcements(100)[..] else {
+        panic!("expected one advertisement")
+    };
+    assert_eq!(frame[60..62], [0, 0], "the router's lifetime");
+    VALUES.map(|value| {
+        // The option has only the first 96 bits of a prefix.
+        let bytes = &ip(value).0.to_be_bytes()[..if value.ends_with("::") { 12 } else { 16 }];
+        frame.windows(bytes.len()).any(|it| it == bytes)
+    })
+}
+
+// Fails if hosts lose a resolver or a prefix that another group still provides, or keep one that none does.
+#[test]
+fn only_the_last_router_withdraws_a_shared_value() {
+    let (own_only, all) = ([false, true, false], [true; 3]);
+    assert_eq!(withdrawn_by(OUT, |node| configure(node, &[(1, OUT)])), own_only);
+    assert_eq!(withdrawn_by(OUT, |node| node.active_groups.retire(GroupId(2))), own_only);
+    assert_eq!(withdrawn_by(OUT, |node| configure(node, &[])), all);
+    assert_eq!(
+        withdrawn_by(OUT, |node| [1, 2].into_iter().for_each(|id| node.active_groups.retire(GroupId(id)))),
+        all
+    );
+    assert_eq!(withdrawn_by(IN, |node| configure(node, &[(1, IN)])), all);
+}
