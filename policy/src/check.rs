@@ -296,6 +296,7 @@ fn parse_document(
     if !r.has_errors() {
         nat::check_source_nat(&file, &source_nat_offsets, r);
         nat64::check_entries(&file, r);
+        virtual_services::check_advertised_resolvers(document, &file, r);
         nat64_rules::check_rules(&file, tolerated.unintended_access, r);
         crate::parse::balance::check_balance(&root, &file, r);
     }

@@ -1,5 +1,5 @@
-//! Extracts the interfaces that `[[group]]` refers to and the prefixes of `[wireguard]`, with their source
-//! positions.
+//! Extracts the interfaces that `[[group]]` refers to and the prefixes of `[wireguard]` and `[[nat64]]`, with their
+//! source positions.
 //!
 //! Interfaces are defined on the nodes, not in the policy. The caller queries the nodes, and uses these
 //! positions to report invalid references.
@@ -17,21 +17,23 @@ pub(super) fn find_network_references(document: &DeTable<'_>, lines: &LineStarts
     NetworkReferences {
         interfaces: interface_references(document, lines),
         wireguard_prefixes: wireguard_routed_prefixes(document, lines),
+        nat64_prefixes: values_of_tables(document, "nat64", "prefix")
+            .flat_map(strings_with_offsets)
+            .filter_map(|(at, text)| Some((text.parse().ok()?, lines.line_and_column(at))))
+            .collect(),
     }
 }
 
 fn interface_references(document: &DeTable<'_>, lines: &LineStarts<'_>) -> Vec<InterfaceReference> {
-    let groups = document.get("group").and_then(|groups| groups.get_ref().as_array());
-    let tables = || groups.into_iter().flat_map(|all| all.iter()).filter_map(|it| it.get_ref().as_table());
-    let addresses = tables().filter_map(|table| table.get("addresses")?.get_ref().as_table()).flatten();
+    let of_groups = |key: &'static str| values_of_tables(document, "group", key).map(Spanned::get_ref);
+    let addresses = of_groups("addresses").filter_map(DeValue::as_table).flatten();
     let with_address = addresses.flat_map(|(port, value)| {
         let name = port.get_ref().as_ref();
         strings_with_offsets(value).filter_map(move |(at, text)| Some((at, name, Some(text.parse().ok()?))))
     });
-    let monitors = tables().filter_map(|table| table.get("monitors")?.get_ref().as_array());
+    let monitors = of_groups("monitors").filter_map(DeValue::as_array);
     let ports = monitors.flat_map(|all| all.iter()).filter_map(|it| it.get_ref().as_table()?.get("port"));
-    let uplinks = document.get("uplink").into_iter().flat_map(array_elements_or_single_value);
-    let ports = ports.chain(uplinks.filter_map(|it| it.get_ref().as_table()?.get("interface")));
+    let ports = ports.chain(values_of_tables(document, "uplink", "interface"));
     let monitored = ports.flat_map(strings_with_offsets).map(|(at, name)| (at, name, None));
     let mut found: Vec<_> = with_address.chain(monitored).collect();
     found.sort_by_key(|(at, ..)| *at);
@@ -63,8 +65,20 @@ fn wireguard_routed_prefixes(document: &DeTable<'_>, lines: &LineStarts<'_>) -> 
         .collect()
 }
 
+/// Iterates over the values of `key` in the array of tables `name`.
+pub(crate) fn values_of_tables<'t>(
+    document: &'t DeTable<'t>,
+    name: &'static str,
+    key: &'static str,
+) -> impl Iterator<Item = &'t Spanned<DeValue<'t>>> {
+    let tables = document.get(name).into_iter().flat_map(array_elements_or_single_value);
+    tables.filter_map(move |it| it.get_ref().as_table()?.get(key))
+}
+
 /// Iterates over a single string or a list of strings, with the byte offset of each.
-fn strings_with_offsets<'t>(value: &'t Spanned<DeValue<'t>>) -> impl Iterator<Item = (usize, &'t str)> {
+pub(crate) fn strings_with_offsets<'t>(
+    value: &'t Spanned<DeValue<'t>>,
+) -> impl Iterator<Item = (usize, &'t str)> {
     array_elements_or_single_value(value)
         .iter()
         .filter_map(|it| Some((it.span().start, it.get_ref().as_str()?)))

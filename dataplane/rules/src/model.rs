@@ -371,6 +371,8 @@ pub struct NetworkReferences {
     /// Every prefix that `[wireguard]` routes into tunnels, with its line and column. These prefixes must not
     /// overlap a directly connected subnet.
     pub wireguard_prefixes: Vec<(IpNet, (u32, u32))>,
+    /// The `prefix` of each `[[nat64]]` that has this key, with its line and column.
+    pub nat64_prefixes: Vec<(IpNet, (u32, u32))>,
 }
 
 /// A reference to an interface in a redundancy group or an uplink.

@@ -66,10 +66,20 @@ fn parse_nat64_prefix(section: &TomlSection<'_>, r: &mut DiagnosticCollector<'_>
     } else if network.0 == 0 || network.is_multicast() || network.is_ipv6_link_local() {
         "is not a routable unicast prefix"
     } else {
+        if network.0.to_be_bytes()[8] != 0 {
+            r.warn(
+                at,
+                format!(
+                    "bits 64 to 71 of the NAT64 prefix {net} are not zero (RFC 6052), so hosts may ignore it"
+                ),
+                "choose a prefix whose fifth group is at most ff, such as an unused /64 followed by zeros"
+                    .to_owned(),
+            );
+        }
         return Some(Nat64Prefix::of(network));
     };
     let help: String =
-        format!("write \"{}\", or an unused /96 from your own network", Nat64Prefix::WELL_KNOWN);
+        format!("write \"{}\", or a /96 from an unused /64 of your own", Nat64Prefix::WELL_KNOWN);
     r.error(at, format!("the NAT64 prefix {net} {problem}"), help);
     None
 }

@@ -5,6 +5,7 @@ use crate::location::quote_for_message;
 use crate::parse::keys::VIRTUAL_SERVICE_KEYS;
 use crate::parse::objects::{IndexByName, open_named_tables};
 use crate::parse::rules::PolicyObjects;
+use crate::port_references::{strings_with_offsets, values_of_tables};
 use crate::reader::TomlSection;
 use crate::report::DiagnosticCollector;
 use ipnet::IpNet;
@@ -16,6 +17,7 @@ use tidegate_rules::{
     AddressRef, ApplicationRef, DestinationNat, GatewayListenConfig, PolicyFile, PortRange,
     SERVICE_ENDPOINTS_MAX, ServiceEndpoint, VirtualService, VirtualServices, ZoneRef,
 };
+use toml::de::DeTable;
 
 /// `file` must have all other tables.
 pub(crate) fn parse_virtual_services(
@@ -73,6 +75,32 @@ pub(crate) fn parse_virtual_services(
         }
     }
     services
+}
+
+/// Warns of each resolver in `advertise_dns` that is a virtual address at which no program answers.
+pub(crate) fn check_advertised_resolvers(
+    document: &DeTable<'_>,
+    file: &PolicyFile,
+    r: &mut DiagnosticCollector<'_>,
+) {
+    let tables =
+        values_of_tables(document, "group", "advertise_dns").filter_map(|it| it.get_ref().as_table());
+    for (at, text) in tables.flatten().flat_map(|(_, resolvers)| strings_with_offsets(resolvers)) {
+        let Ok(address) = text.parse::<IpAddr>() else { continue };
+        let is_virtual: bool =
+            file.groups.iter().flat_map(|it| &it.virtual_addresses).any(|it| it.1 == address);
+        let endpoint = ServiceEndpoint { address, protocol: proto::UDP, port: 53 };
+        if is_virtual && !file.virtual_services.contains_key(&endpoint) {
+            r.warn(
+                at,
+                format!(
+                    "the advertised resolver {address} is a virtual address at which nothing answers DNS"
+                ),
+                "advertise an address that has a [[virtual_service]] for `dns`, or a resolver's own"
+                    .to_owned(),
+            );
+        }
+    }
 }
 
 /// Returns each address with its interface.

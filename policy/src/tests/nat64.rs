@@ -88,6 +88,32 @@ fn mistakes_in_an_entry_are_errors() {
     }
 }
 
+#[test]
+fn prefix_with_reserved_bits_warns() {
+    let warnings = |prefix: &str| diagnostics(&format!("{SITE}prefix = '{prefix}'\n{}", permit_all()));
+    assert_eq!(warnings("2001:db8:1:64:ff:ffff::/96"), "");
+    assert!(warnings("2001:db8:1:64:100::/96").contains("warning: bits 64 to 71"));
+}
+
+// Fails if hosts are sent to a resolver that cannot answer, or if one that can draws a warning.
+#[test]
+fn virtual_resolver_needs_a_service() {
+    let warnings = |resolver: &str, application: &str| {
+        diagnostics(&format!(
+            "{SITE}{}[[group]]\nid = 2\naddresses = {{ lan = ['fe80::1', 'fd00::1'] }}\nadvertise = true\n\
+             advertise_dns = {{ lan = '{resolver}' }}\n\
+             [[virtual_service]]\nname = 's'\naddress = 'fd00::1'\napplication = '{application}'\n",
+            permit_all()
+        ))
+    };
+    let expected = "is a virtual address at which nothing answers DNS";
+    let cases = [("fd00::1", "dns"), ("fd00::53", "ntp"), ("fd00::1", "ntp"), ("fe80::1", "dns")];
+    assert_eq!(
+        cases.map(|(resolver, it)| warnings(resolver, it).contains(expected)),
+        [false, false, true, true]
+    );
+}
+
 // Fails if a rule for an embedded address is accepted, although no flow would match it.
 #[test]
 fn addresses_inside_a_prefix_are_refused() {

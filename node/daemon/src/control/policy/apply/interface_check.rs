@@ -1,5 +1,5 @@
 //! Checks a policy against the nodes' interfaces. The interfaces that redundancy groups use must exist and
-//! have subnets for the virtual addresses, and WireGuard prefixes must not overlap those subnets.
+//! have subnets for the virtual addresses, and WireGuard and NAT64 prefixes must not overlap those subnets.
 //!
 //! A node that does not have one of a group's interfaces cannot serve all of the group's addresses. A typo in
 //! an interface name would have that effect on every node at once.
@@ -37,7 +37,7 @@ impl NodePorts {
 }
 
 /// Checks the interfaces and addresses of the policy's redundancy groups against all nodes, and returns
-/// warnings. Checks nothing if no group or uplink uses an interface.
+/// warnings. Checks nothing if no group or uplink uses an interface, and no `[[nat64]]` names a prefix.
 ///
 /// # Errors
 /// Fails if all nodes respond and a group uses an interface that none of them has, unless `is_forced` is set
@@ -49,8 +49,9 @@ pub(super) async fn check_node_interfaces(
     policy: &PolicyFile,
     is_forced: bool,
 ) -> Result<Vec<Diagnostic>, ApiError> {
-    let NetworkReferences { interfaces: uses, wireguard_prefixes } = &policy.network_references;
-    if uses.is_empty() {
+    let NetworkReferences { interfaces: uses, wireguard_prefixes, nat64_prefixes } =
+        &policy.network_references;
+    if uses.is_empty() && nat64_prefixes.is_empty() {
         return Ok(Vec::new());
     }
     let nodes = fetch_node_ports(node).await;
@@ -66,7 +67,8 @@ pub(super) async fn check_node_interfaces(
     let active_uses =
         active_policy.as_ref().map_or(&[][..], |it| &it.policy_file.network_references.interfaces);
     let may_be_missing = |port: &str| is_forced || active_uses.iter().any(|it| it.interface_name == port);
-    let diagnostics = check_port_references(file, uses, &nodes, may_be_missing);
+    let mut diagnostics = check_port_references(file, uses, &nodes, may_be_missing);
+    diagnostics.extend(find_nat64_overlaps(file, nat64_prefixes, &nodes));
     match diagnostics.iter().any(|it| it.severity == Severity::Error) {
         false => Ok(diagnostics),
         true => Err(ApiError::refused(format!(
@@ -122,25 +124,42 @@ fn find_wireguard_overlaps(
     prefixes: &[(IpNet, (u32, u32))],
     nodes: &[NodePorts],
 ) -> Vec<Diagnostic> {
+    let suggestion = "use a prefix outside the firewall's directly connected subnets";
+    let to_error = |(location, overlap): (_, String)| {
+        Diagnostic::error_at(file, location, format!("WireGuard {overlap}"))
+            .with_suggestion(suggestion.to_owned())
+    };
+    describe_overlaps(prefixes, nodes).map(to_error).collect()
+}
+
+/// Returns a warning for each NAT64 prefix in an interface's subnet, whose hosts would never send to it through a router.
+fn find_nat64_overlaps(file: &str, prefixes: &[(IpNet, (u32, u32))], nodes: &[NodePorts]) -> Vec<Diagnostic> {
+    let to_warning = |(location, overlap): (_, String)| {
+        warning_at(file, location, format!("NAT64 {overlap}, so the hosts there cannot use it"))
+            .with_suggestion("take the prefix from a /64 that no network uses".to_owned())
+    };
+    describe_overlaps(prefixes, nodes).map(to_warning).collect()
+}
+
+/// Describes each prefix that overlaps an interface's subnet, and returns its line and column too.
+fn describe_overlaps(
+    prefixes: &[(IpNet, (u32, u32))],
+    nodes: &[NodePorts],
+) -> impl Iterator<Item = ((u32, u32), String)> {
     let ports = nodes
         .iter()
         .flat_map(|it| it.port_names_and_addresses.iter().flatten().map(move |port| (&it.node, port)));
     let nets: Vec<_> = ports
         .flat_map(|(node, (port, nets))| nets.iter().map(move |net| (net.trunc(), node, port)))
         .collect();
-    let overlap_error = |(prefix, location): &(IpNet, (u32, u32))| {
+    let describe = move |(prefix, location): &(IpNet, (u32, u32))| {
         let (net, node, port) = nets.iter().find(|(net, ..)| net.contains(prefix) || prefix.contains(net))?;
-        let error = Diagnostic::error_at(
-            file,
+        Some((
             *location,
-            format!("WireGuard prefix {prefix} overlaps subnet {net} on interface `{port}` of node {node}"),
-        );
-        Some(
-            error
-                .with_suggestion("use a prefix outside the firewall's directly connected subnets".to_owned()),
-        )
+            format!("prefix {prefix} overlaps subnet {net} on interface `{port}` of node {node}"),
+        ))
     };
-    prefixes.iter().filter_map(overlap_error).take(DIAGNOSTICS_PER_SEVERITY_MAX).collect()
+    prefixes.iter().filter_map(describe).take(DIAGNOSTICS_PER_SEVERITY_MAX)
 }
 
 /// Compares the groups' interfaces and addresses with those of the nodes. An interface that no node has is an
@@ -316,6 +335,25 @@ mod tests {
             rendered_diagnostics(GROUP_POLICY, &one_port_missing),
             ["p:4:11: warning: there is no [[port]] named `outside` on b"]
         );
+    }
+
+    // Fails if a prefix that the hosts take for their own network is accepted silently.
+    #[test]
+    fn nat64_prefix_in_a_subnet_warns() {
+        let warnings = |prefix: &str| -> Vec<String> {
+            let text = format!(
+                "zone = [{{ name = 'a', services = [] }}]\n[[nat64]]\nname = 'n'\nfrom = 'a'\naddress = 'interface'\nprefix = '{prefix}'"
+            );
+            let references = tidegate_policy::check(&text, "p").parsed_policy.unwrap().network_references;
+            let nodes = [node_with_ports("a", &[("inside", "2001:db8:3::11/64")])];
+            find_nat64_overlaps("p", &references.nat64_prefixes, &nodes)
+                .iter()
+                .map(|it| it.render(None))
+                .collect()
+        };
+        assert_eq!(warnings("2001:db8:64::/96"), [""; 0]);
+        let expected = "p:6:10: warning: NAT64 prefix 2001:db8:3::64:0:0/96 overlaps subnet 2001:db8:3::/64";
+        assert!(warnings("2001:db8:3:0:0:64::/96")[0].starts_with(expected));
     }
 
     #[test]
