@@ -95,15 +95,15 @@ fn markdown(command: &Command) -> String {
         if paragraph.contains("**Subcommands:**") {
             paragraphs.next();
         } else if paragraph.starts_with("**Usage:**") {
-            kept.extend(
-                paragraph
-                    .replace("[OPTIONS]", "")
-                    .replace("<COMMAND>", "")
-                    .contains(['<', '['])
-                    .then_some(paragraph),
-            );
+            // clap-markdown puts the parent commands before an `override_usage` too.
+            let usage: String = paragraph
+                .split_once(" tidegate ")
+                .map_or(paragraph.to_owned(), |(_, own)| format!("**Usage:** `tidegate {own}"));
+            if usage.replace("[OPTIONS]", "").replace("<COMMAND>", "").contains(['<', '[']) {
+                kept.push(usage);
+            }
         } else if !paragraph.is_empty() && !paragraph.starts_with("######") {
-            kept.push(paragraph);
+            kept.push(paragraph.to_owned());
         }
     }
     kept.join("\n\n")
