@@ -7,6 +7,12 @@ here=$(dirname "$(readlink -f "$0")") page=ipv6-only.md
 
 server=64:ff9b::c633:6407
 resolves() { on host timeout 2 busybox nslookup -type=aaaa "host$RANDOM.example.net" 2001:db8:1::1 | grep -F $server; }
+has_only_ipv4() { # NAME ADDRESS
+  local answer
+  answer=$(on host timeout 2 busybox nslookup "$1" 2001:db8:1::1)
+  [[ $answer = *"$2"* && $answer != *64:ff9b:* ]]
+}
+is_refused() { [[ $(on host timeout 2 bash -c ": <>/dev/tcp/$1/443" 2>&1) = *refused* ]]; }
 # Prints the router advertisement in hexadecimal.
 advertisement() {
   on host timeout 5 python3 -c 'from socket import *
@@ -32,7 +38,10 @@ offers() { offer "${@:2}" | grep -F "$1"; }
 recipe Policy >"$dir/plain/policy.toml"
 wire
 on host ip address flush dev eth0 scope global
-spawn net upstream dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/example.net/ --address=/example.net/198.51.100.7
+excluded=(0.0.0.5 10.2.0.5 100.127.0.5 127.0.0.5 169.254.0.5 172.31.0.5 192.168.0.5 240.0.0.5) records=()
+for address in "${excluded[@]}"; do records+=("--address=/$address.example.net/$address"); done
+spawn net upstream dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/example.net/ --address=/example.net/198.51.100.7 \
+  "${records[@]}"
 spawn net streams python3 "$here/streams.py" serve
 for n in 1 2; do
   on fw$n ip address add 2001:db8:1::1$n/64 dev eth2 nodad
@@ -43,6 +52,10 @@ await_healthy_pair
 await "the host learns the NAT64 prefix" advertises '2602[0-9a-f]{4}0064ff9b0{16}'
 await "the host learns the resolver" advertises '19030000[0-9a-f]{8}20010db800010{19}1'
 await "the host resolves a name that has only an IPv4 address" resolves
+for address in "${excluded[@]}"; do
+  await "the resolver does not embed $address" has_only_ipv4 "$address.example.net" "$address"
+done
+await "the host learns that the prefix has no private addresses" is_refused 64:ff9b::10.2.0.5
 open_connections $server
 kill -9 "${daemon[fw1]}"
 check_connections "the loss of the active node"
