@@ -1,7 +1,6 @@
 //! NAT64 in the forwarder (`docs/internals/nat64.md`): refuses the flows that must not be translated, and sends the
 //! translated packets.
 
-use super::new_flow::first_packet_drop_reason;
 use super::{FlowDecider, Transmitter};
 use crate::addr::Addr;
 use crate::drops::DropReason;
@@ -12,7 +11,7 @@ use crate::engine::{EngineConfig, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::nat64::{FirstFrame, MissingChecksums, TranslatedPacket};
 use crate::packet::rewrite::NatRewrite;
-use crate::packet::{L4, Packet, is_martian_v4, nat64};
+use crate::packet::{Fragment, L4, Packet, is_martian_v4, nat64};
 use crate::route::{Egress, PortId, TUNNEL_PORT};
 use crate::splitmix;
 use crate::time::Now;
@@ -82,10 +81,13 @@ impl FlowDecider<'_> {
         refusal: Nat64Refusal,
     ) -> bool {
         let Some(policy) = state.policy().filter(|_| !self.is_policy_behind) else { return false };
-        if refusal == Nat64Refusal::SourceInPrefix
-            || first_packet_drop_reason(state, ctx).is_some()
-            || matches!(ctx.packet.l4_info, L4::Tcp(_)) && !is_opening_packet(ctx)
-        {
+        let opens_flow: bool = match ctx.packet.l4_info {
+            // The checksum of a fragmented segment cannot be verified.
+            L4::Tcp(_) => is_opening_packet(ctx) && ctx.packet.fragmentation == Fragment::Unfragmented,
+            L4::IcmpQuery { .. } => is_opening_packet(ctx),
+            _ => true,
+        };
+        if !opens_flow || refusal == Nat64Refusal::SourceInPrefix {
             return false;
         }
         let to_zone: Option<ZoneId> = ctx.best_egress_zone(&state.routes);
