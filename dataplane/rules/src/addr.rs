@@ -215,6 +215,12 @@ impl Tuple {
         self.dst.is_v4() && !self.src.is_v4()
     }
 
+    /// Returns the tuple in the family that the client uses. That is `received` for NAT64, and otherwise this tuple.
+    #[inline]
+    pub fn on_client_side<'a>(&'a self, received: &'a Tuple) -> &'a Tuple {
+        if self.is_nat64() { received } else { self }
+    }
+
     /// Converts the tuple of a packet to a NAT64 prefix into the one that is judged, before destination NAT.
     #[inline]
     pub fn with_embedded_destination(self) -> Tuple {

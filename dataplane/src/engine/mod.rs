@@ -15,6 +15,7 @@
 //! | `sessions` | The session table, idle timeouts and the reserve. The other components build on it |
 //! | `limits` | Session counts by host, for fair share, named limits and SYN flood protection |
 //! | `nat` | NAT tuples of sessions, and their quarantine |
+//! | `translation` | What each kind of translation does to a packet's length |
 //! | `alg` | The FTP ALG |
 //! | `replication` | The change log, tombstones and per-session replication metadata |
 //! | `ageing` | The pace of the sweep, and flows that expired without a reply |
@@ -251,3 +252,4 @@ impl Engine {
 mod packet_context;
 #[cfg(test)]
 mod tests;
+mod translation;

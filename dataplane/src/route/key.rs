@@ -26,7 +26,7 @@ impl RouteKey {
     /// addresses in `real`. The replies of a NAT64 flow are routed as IPv6 packets.
     #[inline]
     pub fn of_reply(received: &Tuple, real: &Tuple, ingress_port: Option<PortId>) -> RouteKey {
-        RouteKey::new(&if real.is_nat64() { received } else { real }.reversed(), ingress_port)
+        RouteKey::new(&real.on_client_side(received).reversed(), ingress_port)
     }
 
     /// Returns the key for traffic that no rule selects by protocol or port.

@@ -4,14 +4,15 @@ use super::OutputFormat;
 use super::output::{format_duration, format_endpoint, layout, or_dash, stdout_failure};
 use super::session::{format_replicas, warn_if_host_bits_set, warn_unanswered_workers_and_nodes};
 use std::io::{self, BufWriter, Write};
+use std::net::IpAddr;
 use tidegate_api::client::{ControlClient, StreamedLines, failure_from_json_error};
 use tidegate_api::exit::{CommandFailure, CommandResult};
 use tidegate_api::markup::escape_line;
 use tidegate_api::request;
 use tidegate_api::session_row::{self, SessionRow};
 use tidegate_api::{
-    MulticastLeaf, RawSessionListLine, SessionDetails, SessionListEnd, SessionListLine, SessionQuery,
-    SessionRowLine,
+    DirectionDetails, MulticastLeaf, RawSessionListLine, SessionDetails, SessionListEnd, SessionListLine,
+    SessionQuery, SessionRowLine,
 };
 
 /// Number of rows that are buffered to determine the column widths of a streamed table. Later rows may be
@@ -249,8 +250,9 @@ fn nat64_row(session: &SessionDetails, output: OutputFormat) -> Option<String> {
         "DESTINATION" => format_endpoint(&reply.source, reply.source_port),
         _ => String::new(),
     };
-    let is_nat64: bool = session.forward.source.contains(':') && !reply.source.contains(':');
-    is_nat64.then(|| row_by_heading(output, cell))
+    let is_ipv4 = |direction: &DirectionDetails| direction.source.parse::<IpAddr>().map(|it| it.is_ipv4());
+    (is_ipv4(&session.forward) == Ok(false) && is_ipv4(reply) == Ok(true))
+        .then(|| row_by_heading(output, cell))
 }
 
 /// Formats the row for one leaf (outgoing interface) of the multicast session that is listed above it. Only

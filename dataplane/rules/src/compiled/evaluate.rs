@@ -27,6 +27,12 @@ pub struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
+    /// Returns the address in a NAT64 prefix to which the client has sent, or `None` for any other flow.
+    #[inline]
+    pub fn address_in_prefix(&self) -> Option<Addr> {
+        self.tuple.is_nat64().then_some(*self.addressed)
+    }
+
     /// Describes a flow of which only the real addresses are known.
     #[inline]
     pub fn new(zones: [ZoneId; 2], tuple: &'a Tuple, is_dnat: bool) -> Flow<'a> {
@@ -107,7 +113,7 @@ impl Policy {
         let is_blocked = |blocked: &Arc<AddressRanges>| {
             blocked.contains(tuple.src)
                 || blocked.contains(tuple.dst)
-                || tuple.is_nat64() && blocked.contains(*flow.addressed)
+                || flow.address_in_prefix().is_some_and(|it| blocked.contains(it))
         };
         if self.blocked_addresses.as_ref().is_some_and(is_blocked) {
             return PolicyDecision {

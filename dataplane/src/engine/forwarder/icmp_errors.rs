@@ -80,8 +80,7 @@ impl Forwarder {
         if ctx.packet.ttl <= 1 {
             return Verdict::Drop(DropReason::TtlExpired);
         }
-        // NAT64 truncates the error.
-        if ctx.exceeds_mtu(&egress) && !state.sessions.is_nat64(slot) {
+        if !state.sessions.translation(slot).can_forward_error(&ctx.packet, egress.mtu) {
             return Verdict::Drop(DropReason::TooBig);
         }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);

@@ -4,6 +4,7 @@ use super::Transmitter;
 use super::prefix_nat::apply_prefix_translation;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::translation::Translation;
 use crate::engine::{Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::rewrite::NatRewrite;
@@ -87,13 +88,10 @@ impl Transmitter<'_> {
         data: &[u8],
         ctx: &PacketContext,
         egress: &Egress,
-        is_nat64: bool,
+        translation: Translation,
         now: Now,
     ) -> Option<Verdict> {
-        let mtu: u32 = match is_nat64 {
-            true => packet::nat64::mtu_to_report(&ctx.packet, egress.mtu)?,
-            false => (ctx.exceeds_mtu(egress) && ctx.packet.dont_fragment).then_some(egress.mtu)?,
-        };
+        let mtu: u32 = translation.mtu_to_report(&ctx.packet, egress.mtu)?;
         let kind = IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
         self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
         Some(Verdict::Drop(DropReason::TooBig))

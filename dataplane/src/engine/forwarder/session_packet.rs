@@ -6,6 +6,7 @@ use crate::engine::egress::EgressError;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::router::Arrival;
 use crate::engine::state::track::TrackResult;
+use crate::engine::translation::Translation;
 use crate::engine::{Forwarder, Frame, ShardState, Verdict, hot_flag};
 use crate::packet::{L4, tcp_flags};
 use crate::route::PortId;
@@ -67,9 +68,9 @@ impl Forwarder {
         if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return verdict;
         }
-        let is_nat64: bool = state.sessions.is_nat64(slot);
+        let translation: Translation = state.sessions.translation(slot);
         if let Some(verdict) =
-            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, is_nat64, now)
+            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, translation, now)
         {
             return verdict;
         }

@@ -13,6 +13,7 @@ use crate::engine::limits::{LimitHit, LimitKind, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
 use crate::engine::state::counters::{EngineCounters, ReversePathDrop};
+use crate::engine::translation::Translation;
 use crate::engine::{EngineEvent, Forwarder, Frame, RefusedFlow, ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::packet::build::IcmpErrorKind;
@@ -177,9 +178,9 @@ impl Forwarder {
         if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
             return Err(verdict);
         }
-        let is_nat64: bool = ctx.tuple.is_nat64();
+        let translation = Translation::of_flow(&ctx.tuple);
         if let Some(verdict) =
-            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, is_nat64, now)
+            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, translation, now)
         {
             return Err(verdict);
         }

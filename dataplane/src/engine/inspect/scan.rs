@@ -5,6 +5,7 @@ use crate::engine::inspect::filter::SessionFilter;
 use crate::engine::inspect::views::{SessionOverview, SessionSnapshot};
 use crate::engine::state::borrowers::Inspector;
 use crate::engine::state::multicast::is_multicast_session;
+use crate::engine::translation::Translation;
 use crate::session::owner::NodeIncarnation;
 use crate::table::SlotId;
 use crate::time::Now;
@@ -96,8 +97,6 @@ impl ScannedSession<'_> {
 
     /// Returns true if an IPv6 client receives its replies from an IPv4 server.
     pub fn is_nat64(self) -> bool {
-        let Inspector { sessions, nat, .. } = self.inspector;
-        let original = sessions.original_tuple(self.slot);
-        !original.src.is_v4() && nat.nat_tuple(sessions, self.slot).unwrap_or(original).dst.is_v4()
+        self.inspector.sessions.translation(self.slot) == Translation::Nat64
     }
 }

@@ -35,6 +35,7 @@ use crate::engine::EngineConfig;
 use crate::engine::limits::SharedLimitState;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::sessions::Sessions;
+use crate::engine::translation::Translation;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::names::ZoneId;
 use crate::nat::full_cone::TransportEndpoint;
@@ -470,7 +471,10 @@ impl NatState {
                 nat_tuple.reversed(),
             ),
             // An IPv4 router appears in the prefix, so that traceroute shows it.
-            Direction::Reply if sessions.is_nat64(slot) && nat_tuple.dst == original.dst.embedded_v4() => {
+            Direction::Reply
+                if sessions.translation(slot) == Translation::Nat64
+                    && nat_tuple.dst == original.dst.embedded_v4() =>
+            {
                 (Nat64Prefix::of(original.dst).embed(error_src), original.src, original)
             }
             Direction::Reply => {

@@ -3,6 +3,7 @@
 use super::NatState;
 use crate::addr::{Addr, Tuple};
 use crate::engine::sessions::Sessions;
+use crate::engine::translation::Translation;
 use crate::names::ZoneId;
 use crate::session::Direction;
 use crate::session::uplink::{SessionUplink, UplinkTag};
@@ -21,18 +22,20 @@ impl NatState {
     ) -> Option<Addr> {
         let original: Tuple = sessions.original_tuple(slot);
         let is_original: bool = direction == Direction::Original;
-        if sessions.is_nat64(slot) {
+        match sessions.translation(slot) {
+            Translation::Ipv4 => {
+                let translated: Tuple = self.nat_tuple(sessions, slot)?;
+                let (real, public): (Addr, Addr) =
+                    if is_original { (original.src, translated.src) } else { (translated.dst, original.dst) };
+                (public != real).then_some(public)
+            }
+            Translation::Ipv6 => {
+                let host: Addr = if is_original { original.src } else { original.dst };
+                self.public_ipv6_address(sessions, slot, direction, host)
+            }
             // The replies are already routed by the address with which they leave.
-            return self.nat_tuple(sessions, slot).filter(|_| is_original).map(|translated| translated.src);
+            Translation::Nat64 => self.nat_tuple(sessions, slot).filter(|_| is_original).map(|it| it.src),
         }
-        if !original.src.is_v4() {
-            let host: Addr = if is_original { original.src } else { original.dst };
-            return self.public_ipv6_address(sessions, slot, direction, host);
-        }
-        let translated: Tuple = self.nat_tuple(sessions, slot)?;
-        let (real, public): (Addr, Addr) =
-            if is_original { (original.src, translated.src) } else { (translated.dst, original.dst) };
-        (public != real).then_some(public)
     }
 
     /// Returns the tuple with which the session's packets leave in `direction`.
@@ -70,8 +73,7 @@ impl NatState {
         zones: [ZoneId; 2],
     ) -> bool {
         let Tuple { src, dst, .. } = sessions.original_tuple(slot);
-        src.is_v4()
-            || sessions.is_nat64(slot)
+        sessions.translation(slot) != Translation::Ipv6
             || Direction::BOTH.into_iter().zip([src, dst]).all(|(direction, host)| {
                 self.public_ipv6_address(sessions, slot, direction, host)
                     == self.public_ipv6_address_in_zones(sessions, slot, direction, host, zones)

@@ -30,7 +30,7 @@ impl PathSelector<'_> {
         ctx: &PacketContext,
         addressed: Addr,
     ) -> bool {
-        let flow = if ctx.tuple.is_nat64() { &ctx.packet.tuple } else { &ctx.tuple };
+        let flow = ctx.tuple.on_client_side(&ctx.packet.tuple);
         policy.reverse_path(ctx.zone) == ReversePath::Strict
             && !self.routes.is_reverse_path_in_zone(flow, addressed, ctx.zone)
     }

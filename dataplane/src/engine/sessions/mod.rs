@@ -22,6 +22,7 @@ pub use expiry::{replica_grace_period_ms, replica_refresh_interval_ms};
 
 use crate::addr::{SessionKey, Tuple};
 use crate::engine::hot_flag;
+use crate::engine::translation::Translation;
 use crate::fastpath::FastPathShard;
 use crate::route::{EgressId, PortId, RouteSnapshot};
 use crate::session::State;
@@ -316,8 +317,14 @@ impl Sessions {
     }
 
     #[inline(always)]
-    pub(in crate::engine) fn is_nat64(&self, slot: SlotId) -> bool {
-        self.cold_lines(slot).flags & cold_flag::HAS_NAT != 0 && !self.hot(slot).low_addr.is_v4()
+    pub(in crate::engine) fn translation(&self, slot: SlotId) -> Translation {
+        if self.hot(slot).low_addr.is_v4() {
+            Translation::Ipv4
+        } else if self.cold_lines(slot).flags & cold_flag::HAS_NAT == 0 {
+            Translation::Ipv6
+        } else {
+            Translation::Nat64
+        }
     }
 
     /// Returns the tuple of the session's original direction.

@@ -36,11 +36,8 @@ pub(super) fn describe_refusal(refusal: Nat64Refusal, received: &Tuple, real: &T
 /// Says why the rule at `index` matches a NAT64 flow, where its addresses do not show that. The text is meant to be
 /// appended to the rule's description.
 pub(super) fn describe_reach(file: &PolicyFile, index: usize, flow: Flow<'_>) -> String {
-    if !flow.tuple.is_nat64() {
-        return String::new();
-    }
-    let (reach, prefix): (Nat64Reach, _) =
-        (file.nat64_reach_by_rule().swap_remove(index), Nat64Prefix::of(*flow.addressed));
+    let Some(prefix) = flow.address_in_prefix().map(Nat64Prefix::of) else { return String::new() };
+    let reach: Nat64Reach = file.nat64_reach_by_rule().swap_remove(index);
     let mut text: String = String::new();
     if reach.is_widened {
         text += "; the rule is widened to every NAT64 client, because its sources are all IPv4 addresses";
