@@ -12,13 +12,21 @@ ip link set hub1b netns right
 join left hub0b 1 hub0a
 join right hub1b 2 hub1a
 permit "left right" "right left"
+printf '[[nat64]]\nname = "n"\nfrom = "left"\nprefix = "fd64::/96"\naddress = "interface"\n' >>/run/policy.toml
 ip netns exec right iperf3 -s -D
+
+checksum_errors() { for host in left right; do ip netns exec $host nstat -as '*InCsumErrors'; done | grep -c Errors; }
+check_nat64() {
+  measure_fast_path left 2 fd64:: --bidir
+  is_true $((offloaded > 1000 && $(checksum_errors) == 0)) "NAT64 uses the fast path without checksum errors"
+}
 
 echo "== network cards"
 start 2 < <(port left hub0a; port right hub1a)
 check yes left 2 "through the node"
 measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between cards use the fast path"
+check_nat64
 stop
 
 for end in left:hub0b:hub0a right:hub1b:hub1a; do
@@ -44,6 +52,7 @@ check yes left 2 "through the node"
 measure_fast_path left 2
 is_true $((offloaded > 1000)) "packets between veth pairs use the fast path"
 baseline_bits=$bits
+check_nat64
 # The hosts leave the inner checksums to the NIC, behind an outer checksum that looks complete.
 for kind in vxlan geneve; do
   for end in "left 1 2" "right 2 1"; do
@@ -52,8 +61,7 @@ for kind in vxlan geneve; do
     ip -n "$host" address add "10.0.9.$((own * 5))/24" dev overlay
   done
   measure_fast_path left 9
-  errors=$(for host in left right; do ip netns exec $host nstat -as '*InCsumErrors'; done | grep -c Errors)
-  is_true $((bits > 0 && errors == 0)) "TCP passes through a $kind tunnel without checksum errors"
+  is_true $((bits > 0 && $(checksum_errors) == 0)) "TCP passes through a $kind tunnel without checksum errors"
   for host in left right; do ip -n $host link del overlay; done
 done
 stop
@@ -75,6 +83,7 @@ if [ "$(uname -r | awk -F. '{ print ($1 * 100 + $2 < 603) }')" = 1 ]; then
   check yes left 2 "through the node"
   measure_fast_path left 2
   is_true $((offloaded > 1000)) "the packets use the fast path in TC mode"
+  check_nat64
   stop
 fi
 

@@ -64,11 +64,11 @@ check() {
     echo "$word: $4: $2 to $target: $got"
   done
 }
-# FROM TO-NUMBER: runs a short TCP transfer to an iperf3 server. Sets `bits` to the throughput and `offloaded` to the
-# number of fast path packets.
+# FROM TO-NUMBER [NAT64-PREFIX OPTION...]: runs a short TCP transfer to an iperf3 server. Sets `bits` to the throughput and
+# `offloaded` to the number of fast path packets.
 measure_fast_path() {
   before=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')
-  ip netns exec "$1" iperf3 -c "10.0.$2.10" -t 4 -J >/run/iperf.json
+  ip netns exec "$1" iperf3 -c "${3:-}10.0.$2.10" "${@:4}" -t 4 -J >/run/iperf.json
   bits=$(python3 -c 'import json; print(int(json.load(open("/run/iperf.json"))["end"]["sum_received"]["bits_per_second"]))')
   sleep 2
   after=$(tidegate status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["express"]["packets"])')

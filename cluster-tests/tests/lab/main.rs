@@ -128,6 +128,7 @@ mod both_hooks {
     mod overlay;
     mod path_mtu;
     mod public_port_user;
+    pub(crate) mod translated_offload;
 }
 
 mod lab_itself {

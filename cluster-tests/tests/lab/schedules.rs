@@ -9,6 +9,7 @@ use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML, 
 use tidegate_lab::sys::{StopFlag, find_binary};
 use tidegate_lab::traffic::connect;
 
+use crate::both_hooks::translated_offload::{NAT64, PREFIX};
 use crate::common::cluster::{
     apply_policy_with_retry, has_condition, start_cluster, wait_converged, wait_enforced,
 };
@@ -189,4 +190,29 @@ fn restarted_node_takes_the_time_from_the_witness() {
     spawn_with_clock(lab.member(1), minutes(180));
     wait_until("the port opens", || is_open(&lab, 7000));
     assert!(!is_open(&lab, 7001));
+}
+
+/// Fails if the fast path keeps forwarding a translated connection after its rule has expired.
+#[lab_test]
+fn expiry_resets_offloaded_translated_connections() {
+    let lab = start_lab("schednat6", |spec| spec.no_fastpath_reason = None);
+    restart_site(&lab, minutes(0));
+    let rules = rule(7000, "permit", &expires_in(30)) + &rule(7001, "permit", &expires_in(60));
+    crate::common::tcp::reload_policy(
+        &lab,
+        &format!("{}{rules}{}{}", zones(), NAT64.tables, PREFIX.tables),
+        "",
+    );
+    for (translated, port, edge) in [(NAT64, 7000, 31), (PREFIX, 7001, 61)] {
+        let streams = translated.open_offloaded_streams(&lab, port);
+        shift_clock(lab.member(1), minutes(edge));
+        wait_until("the node has seen the edge", || {
+            lab.member(1)
+                .run_checked(&["events"])
+                .unwrap()
+                .contains(&format!("permit-{port} is no longer active"))
+        });
+        assert!(streams.wait_for_progress(Duration::from_millis(500)).is_err(), "port {port} goes on");
+        wait_until("the client's connections are reset", || streams.describe_broken().len() == 3);
+    }
 }

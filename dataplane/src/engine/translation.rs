@@ -1,7 +1,9 @@
 //! What a session's translation does to its packets.
 
 use crate::addr::Tuple;
+use crate::engine::Verdict;
 use crate::packet::{Packet, nat64};
+use crate::route::PortId;
 
 /// The kind of translation that a session can have. It follows from the families of its two hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,6 +34,12 @@ impl Translation {
             Translation::Nat64 => nat64::mtu_to_report(packet, egress_mtu),
             _ => (u32::from(packet.ip_len()) > egress_mtu && packet.dont_fragment).then_some(egress_mtu),
         }
+    }
+
+    /// Returns the verdict of an ordinary packet that has left through `port`. NAT64 sends its new frame from the outbox.
+    #[inline(always)]
+    pub(in crate::engine) fn verdict_if_forwarded(self, port: PortId) -> Verdict {
+        if self == Translation::Nat64 { Verdict::Consumed } else { Verdict::Transmit(port) }
     }
 
     /// Returns true if an ICMP error fits `egress_mtu` once it is translated. NAT64 truncates it.

@@ -1,6 +1,7 @@
 //! Tests the hash of the index with the regular addresses and ports of real traffic.
 
 use super::*;
+use crate::addr::{Addr, Tuple};
 use crate::splitmix;
 use std::collections::BTreeSet;
 use std::net::IpAddr;

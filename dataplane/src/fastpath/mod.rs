@@ -9,13 +9,16 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `memory` | The shared memory layout, as declared in `dataplane/xdp/bpf/fastpath_memory.h` |
+//! | `flow` | How an entry stores the tuples of its session |
 //! | `marks` | Dirty marks for entries whose connection has opened or closed since the engine last checked |
 //! | `shard` | One engine's entries: the offloaded sessions and their counters |
 
+mod flow;
 mod marks;
 mod memory;
 mod shard;
 
+pub use flow::TRANSLATION_WORDS;
 pub use marks::{DIRTY_MARK_PAGE_WORDS, mark_page_count};
 pub use memory::{BUCKET_SIZES_PER_WORD, BUCKET_WORDS, CONTROL_BLOCK_WORDS, ENTRY_WORDS, FastPathMemory};
 pub(crate) use memory::{FastPathDirState, OffloadParams, OffloadedPath};

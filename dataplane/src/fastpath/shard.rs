@@ -1,10 +1,9 @@
 //! Manages one engine's entries in the XDP fast path.
 
 use super::PortTraffic;
+use super::flow::FastPathFlow;
 use super::marks::{DIRTY_MARK_PAGE_WORDS, DirtyMarks, ENTRIES_PER_MARK_PAGE, mark_page_count};
-use super::memory::{
-    FastPathDirState, FastPathEntry, FastPathFlow, FastPathMemory, OffloadParams, TrafficCount,
-};
+use super::memory::{FastPathDirState, FastPathEntry, FastPathMemory, OffloadParams, TrafficCount};
 use crate::addr::{Tuple, proto};
 use crate::route::{PORTS_MAX, PortId, PortSet};
 use crate::session::Direction;
@@ -213,11 +212,20 @@ impl FastPathShard {
     }
 
     /// Returns true if the session in `slot` has a fast-path entry of the current generation.
-    pub(crate) fn has_current_generation_entry(&self, slot: SlotId) -> bool {
+    fn has_current_generation_entry(&self, slot: SlotId) -> bool {
         self.is_offloaded(slot)
             && self
                 .entry_for_slot(slot)
                 .is_some_and(|entry| entry.generation() == self.valid_entry_generation)
+    }
+
+    /// Returns true if the session must leave the fast path before it is offloaded with `tuples`. The program may be
+    /// writing to a current entry, and the index has an outdated one under its old tuples.
+    pub(crate) fn has_conflicting_entry(&self, slot: SlotId, tuples: &[Tuple; 2]) -> bool {
+        self.is_offloaded(slot)
+            && self.entry_for_slot(slot).is_some_and(|entry| {
+                entry.generation() == self.valid_entry_generation || entry.flow() != FastPathFlow::new(tuples)
+            })
     }
 
     /// Returns true if a current entry forwards the session's packets that arrive in `direction` on the interface `port`.
@@ -301,8 +309,7 @@ impl FastPathShard {
         self.offload_suppressed_by_capture.take() == Some(true)
     }
 
-    /// Offloads a session, or refreshes its entry. `pre_nat` and `post_nat` are the tuples of the original
-    /// direction before and after NAT.
+    /// Offloads a session, or refreshes its entry. The original direction arrives and leaves with `tuples`.
     ///
     /// Does nothing if the slot has no fast-path entry, a capture blocks offloading, the entry is in its
     /// grace period after use by another flow, or the index has no space. An incomplete handshake may fill an
@@ -310,7 +317,7 @@ impl FastPathShard {
     pub(crate) fn offload_session(
         &mut self,
         slot: SlotId,
-        [pre_nat, post_nat]: [&Tuple; 2],
+        tuples: &[Tuple; 2],
         directions: [FastPathDirState; 2],
         params: &OffloadParams,
     ) {
@@ -321,7 +328,7 @@ impl FastPathShard {
             *was_refused |= !is_handshake;
             return;
         }
-        let flow = FastPathFlow::new(pre_nat, post_nat);
+        let flow = FastPathFlow::new(tuples);
         let was_offloaded = self.is_offloaded(slot);
         // Each packet repeats the attempt. A failed one leaves the entry closed, without a time.
         let was_refused_by_index =
@@ -448,6 +455,7 @@ impl FastPathShard {
 
     fn add_to_traffic_totals(&mut self, entry: FastPathEntry, update: &FastPathSessionUpdate) {
         self.one_sided_segments += update.one_sided_segments;
+        let growth: [i32; 2] = entry.rewrite().growth();
         for direction in Direction::BOTH {
             let (packets, bytes) =
                 (update.packet_deltas_by_direction[direction], update.byte_deltas_by_direction[direction]);
@@ -460,7 +468,7 @@ impl FastPathShard {
             }
             if let Some(port) = self.traffic_by_port.get_mut(usize::from(egress.0)) {
                 port.tx_packets += packets;
-                port.tx_bytes += bytes;
+                port.tx_bytes += bytes.saturating_add_signed(packets as i64 * i64::from(growth[direction]));
             }
         }
     }

@@ -334,6 +334,19 @@ static __always_inline __u32 classify_ethernet(hook_context *ctx, struct ethhdr 
 	}
 }
 
+// The start of a frame whose first buffer is too short. The fast path needs the room on the stack.
+struct copied_headers {
+	__u16 ip_alignment;
+	__u8 bytes[HEADERS_LEN];
+} __attribute__((aligned(8)));
+
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct copied_headers);
+} header_copy SEC(".maps");
+
 // Returns the PASS_* counter for a frame that goes to the kernel, or `TO_SOCKET`.
 static __always_inline __u32 classify(hook_context *ctx, struct vlan_tag stripped)
 {
@@ -346,20 +359,21 @@ static __always_inline __u32 classify(hook_context *ctx, struct vlan_tag strippe
 		__u64 length = frame_len(ctx);
 
 		if (length > first_buffer_len(ctx)) {
-			// The verifier demands aligned reads from the stack. A shorter frame is padded with zeros.
-			struct {
-				__u16 ip_alignment;
-				__u8 bytes[HEADERS_LEN];
-			} __attribute__((aligned(8))) copy = {};
+			__u32 zero = 0;
+			struct copied_headers *copy = bpf_map_lookup_elem(&header_copy, &zero);
 
+			if (!copy)
+				return TO_SOCKET;
+			// A shorter frame is padded with zeros.
+			__builtin_memset(copy, 0, sizeof(*copy));
 			asm volatile("" : "+r"(length));
 			if (length > HEADERS_LEN)
 				length = HEADERS_LEN;
 			asm volatile("" : "+r"(length));
-			if (length < ETH_HLEN || load_bytes(ctx, 0, copy.bytes, length))
+			if (length < ETH_HLEN || load_bytes(ctx, 0, copy->bytes, length))
 				return TO_SOCKET;
-			// If the compiler knew the alignment, it would add offsets with OR, which the verifier forbids.
-			eth = (void *)copy.bytes;
+			// If the compiler knew the alignment, it could add offsets with OR, which the verifier forbids.
+			eth = (void *)copy->bytes;
 			asm volatile("" : "+r"(eth));
 			return classify_ethernet(ctx, eth, (void *)eth + HEADERS_LEN, stripped);
 		}

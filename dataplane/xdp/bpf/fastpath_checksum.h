@@ -18,7 +18,7 @@ struct {
 	__type(value, struct copied_block);
 } express_copy SEC(".maps");
 
-// Sums a constant number of bytes, which must be a power of two. The result is not folded.
+// Sums a constant number of bytes, which must be 1, 2 or a multiple of 4. The result is not folded.
 static __always_inline __u64 sum_block(void *at, const int size)
 {
 	__u64 sum = 0;

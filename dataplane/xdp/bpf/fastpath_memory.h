@@ -17,12 +17,17 @@
 #define NAT_FLAG 0x20
 #define FINS_TO_ENGINE_FLAG 0x40
 #define ONE_SIDED_FLAG 0x80
+// With NAT_FLAG, one of these marks an entry that has a `union translation`. They are stored with the reply's next hop.
+#define NAT64_FLAG 0x20
+#define SOURCE_PREFIX_FLAG 0x40
+#define DESTINATION_PREFIX_FLAG 0x80
+#define TRANSLATION_FLAGS (NAT64_FLAG | SOURCE_PREFIX_FLAG | DESTINATION_PREFIX_FLAG)
 // Bits of `direction_state.phase`. They must match `phase` in dataplane/src/session/tcp/fastpath.rs.
 #define HANDSHAKE_ACK_PENDING 1
 #define SENT_FIN 2
 #define ACKED_FIN 4
-// The `direction_state.mtu` of a direction whose egress cannot transmit its multi-buffer frames. No packet fits it.
-#define MTU_AFTER_MULTI_BUFFER 1
+// The `direction_state.mtu` of a direction that stays in the engine because some of its packets need it. No packet fits it.
+#define MTU_ONLY_ENGINE 1
 // Set in `direction_state.mtu` if the TC program sends all packets of the direction into the internal pair.
 #define MTU_VIA_PAIR_FLAG 0x8000
 // Number of fast-path entries per group of dirty marks (see `struct dirty_marks`), and of groups per page.
@@ -38,6 +43,7 @@ struct direction_state {
 	__u32 next_seq, ack, window_edge, max_window;
 	// Progress of this direction in opening or closing the connection, or 0 while it is established.
 	__u16 phase;
+	// The longest IP packet that may arrive. With NAT64, that is not the MTU of the egress.
 	__u16 mtu;
 };
 
@@ -48,7 +54,7 @@ struct next_hop {
 	__u8 packed;
 };
 
-// The fast-path entry of one session. An IPv4 address uses only `low`. For a NAT session, `src.high` holds
+// The fast-path entry of one session. An IPv4 address uses only `low`. For IPv4 NAT, `src.high` holds
 // both translated addresses of the original direction, and `dst.high` holds both translated ports.
 struct fastpath_entry {
 	struct ip_address src, dst;
@@ -68,6 +74,16 @@ static __always_inline __u32 entry_flags(const struct fastpath_entry *entry)
 {
 	return entry->next_hops[0].packed;
 }
+
+// How the original direction of a translated IPv6 session leaves. An entry has no room for this.
+union translation {
+	// NAT64
+	struct {
+		__be32 src, dst, ports;
+	};
+	// Prefix translation: the address that replaces the source or the destination.
+	struct ip_address address;
+};
 
 struct shard_control {
 	__u64 lease_ns;
@@ -138,6 +154,15 @@ struct {
 	__type(key, __u32);
 	__type(value, struct fastpath_entry);
 } express_lanes SEC(".maps");
+
+// Indexed like `express_lanes`.
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(map_flags, BPF_F_MMAPABLE);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, union translation);
+} express_nat6 SEC(".maps");
 
 struct {
 	__uint(type, BPF_MAP_TYPE_ARRAY);

@@ -14,8 +14,10 @@ struct parsed_packet {
 	// Both ports, as they are in the header. They are 0 only for ESP and GRE.
 	__u32 ports;
 	__u32 protocol, is_ipv4;
-	// The addresses and ports after NAT, in header byte order. Zero if the session has no NAT.
+	// The addresses and ports after IPv4 NAT, in header byte order. Zero for any other session.
 	__be32 nat_src, nat_dst, nat_ports;
+	// The entry's TRANSLATION_FLAGS, and IS_REPLY.
+	__u32 translation;
 	// Index of the packet's entry in `express_lanes`.
 	__u32 entry_index;
 	// The ingress interface's port id + 1, and the length of the VLAN tag in the received frame.
@@ -31,6 +33,28 @@ struct parsed_packet {
 	// The egress interface's VLAN ID, or 0 if the interface is untagged.
 	__be16 egress_vlan;
 };
+
+// Returns 0 if the addresses and ports match the entry's original direction.
+static __always_inline __u64 tuple_differs(const struct fastpath_entry *entry, const struct ip_address *src,
+					   const struct ip_address *dst, __u32 ports)
+{
+	return (entry->src.high ^ src->high) | (entry->src.low ^ src->low) | (entry->dst.high ^ dst->high) |
+	       (entry->dst.low ^ dst->low) | (entry->ports ^ ports);
+}
+
+// Returns the ports of the opposite direction.
+static __always_inline __u32 swap_ports(__u32 ports)
+{
+	return ports << 16 | ports >> 16;
+}
+
+// Returns the XOR of the 32-bit words of the addresses and the ports.
+static __always_inline __u32 fold_tuple(const struct ip_address *src, const struct ip_address *dst, __u32 ports)
+{
+	__u64 addresses = src->high ^ src->low ^ dst->high ^ dst->low;
+
+	return addresses ^ addresses >> 32 ^ ports;
+}
 
 // Returns the position of the IP payload in the received frame.
 static __always_inline __u32 l4_offset(const struct parsed_packet *pkt)

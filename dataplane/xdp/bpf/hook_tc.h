@@ -21,6 +21,16 @@ static __always_inline struct __sk_buff *fields(struct __sk_buff *skb)
 	return skb;
 }
 
+static __always_inline void *frame_start(struct __sk_buff *skb)
+{
+	return (void *)(long)fields(skb)->data;
+}
+
+static __always_inline void *frame_end(struct __sk_buff *skb)
+{
+	return (void *)(long)fields(skb)->data_end;
+}
+
 static __always_inline __u32 first_buffer_len(struct __sk_buff *skb)
 {
 	__u32 length = fields(skb)->data_end - fields(skb)->data;
@@ -46,6 +56,12 @@ static __always_inline int replace_vlan_tag(struct __sk_buff *skb, __u32 old_tag
 {
 	return (fields(skb)->vlan_present && bpf_skb_vlan_pop(skb)) ||
 	       (vlan && bpf_skb_vlan_push(skb, bpf_htons(ETH_P_8021Q), bpf_ntohs(vlan)));
+}
+
+// The helper also changes the type of a GSO packet, and keeps the length of its segments' payload.
+static __always_inline int resize_ip_header(struct __sk_buff *skb, int growth)
+{
+	return bpf_skb_change_proto(skb, bpf_htons(growth > 0 ? ETH_P_IPV6 : ETH_P_IP), 0) != 0;
 }
 
 static __always_inline long load_bytes(struct __sk_buff *skb, __u32 offset, void *to, __u32 length)
@@ -148,11 +164,15 @@ static __always_inline int adjust_l4_checksum(struct __sk_buff *skb, __be16 *che
 	return bpf_l4_csum_replace(skb, offset, 0, fold(port_delta), flags) != 0;
 }
 
+static __always_inline void update_packet_sum(struct __sk_buff *skb, __u64 old_sum, __u64 new_sum)
+{
+	bpf_csum_update(skb, (__u16)~fold(old_sum) + fold(new_sum));
+}
+
 static __always_inline void decrement_hop_limit(struct __sk_buff *skb, struct ipv6hdr *ip)
 {
 	ip->hop_limit--;
-	// A receiver on this machine may use the NIC's sum of the whole packet.
-	bpf_csum_update(skb, ~(__u32)bpf_htons(1));
+	update_packet_sum(skb, bpf_htons(1), 0);
 }
 
 static __always_inline int redirect_to_slot(void *devices, __u32 slot)

@@ -10,6 +10,16 @@ typedef struct xdp_md hook_context;
 // True if the hook runs before the internal pair.
 #define HOOK_FEEDS_PAIR 0
 
+static __always_inline void *frame_start(struct xdp_md *ctx)
+{
+	return (void *)(long)ctx->data;
+}
+
+static __always_inline void *frame_end(struct xdp_md *ctx)
+{
+	return (void *)(long)ctx->data_end;
+}
+
 static __always_inline __u32 first_buffer_len(struct xdp_md *ctx)
 {
 	__u32 length = ctx->data_end - ctx->data;
@@ -73,29 +83,45 @@ static __always_inline int reinsert_vlan_tag(struct xdp_md *ctx, struct vlan_tag
 }
 #endif
 
+// Inserts `growth` bytes behind the MAC addresses, or removes them if it is negative. Invalidates all packet pointers, and
+// returns the frame's new start, where a VLAN tag can be written too. Returns 0 on failure.
+static __always_inline void *resize_behind_macs(struct xdp_md *ctx, int growth)
+{
+	__u32 addresses[2 * ETH_ALEN / sizeof(__u32)];
+	__u32 *data = frame_start(ctx);
+
+	if (!in_bounds(data, sizeof(addresses), frame_end(ctx)))
+		return 0;
+	__builtin_memcpy(addresses, data, sizeof(addresses));
+	if (growth && bpf_xdp_adjust_head(ctx, -growth))
+		return 0;
+	data = frame_start(ctx);
+	if (!in_bounds(data, sizeof(addresses) + sizeof(struct vlan_tag), frame_end(ctx)))
+		return 0;
+	__builtin_memcpy(data, addresses, sizeof(addresses));
+	return data;
+}
+
 // Replaces the frame's tag of `old_tag_len` bytes with a tag for `vlan`, or with none if `vlan` is 0. The new
 // tag has priority 0. Invalidates all packet pointers, and returns 0 on success.
 static __always_inline int replace_vlan_tag(struct xdp_md *ctx, __u32 old_tag_len, __be16 vlan)
 {
 	struct vlan_tag tag = { bpf_htons(ETH_P_8021Q), vlan };
-	int shift = old_tag_len - (vlan ? sizeof(tag) : 0);
-	__u32 addresses[2 * ETH_ALEN / sizeof(__u32)];
-	__u32 *data = (void *)(long)ctx->data;
+	void *data;
 
 	if (!(old_tag_len | vlan))
 		return 0;
-	if (!in_bounds(data, sizeof(addresses), (void *)(long)ctx->data_end))
-		return -1;
-	__builtin_memcpy(addresses, data, sizeof(addresses));
-	if (shift && bpf_xdp_adjust_head(ctx, shift))
-		return -1;
-	data = (void *)(long)ctx->data;
-	if (!in_bounds(data, sizeof(addresses) + sizeof(tag), (void *)(long)ctx->data_end))
-		return -1;
-	__builtin_memcpy(data, addresses, sizeof(addresses));
-	if (vlan)
-		*(struct vlan_tag *)((void *)data + sizeof(addresses)) = tag;
-	return 0;
+	data = resize_behind_macs(ctx, (vlan ? sizeof(tag) : 0) - old_tag_len);
+	if (data && vlan)
+		*(struct vlan_tag *)(data + 2 * ETH_ALEN) = tag;
+	return !data;
+}
+
+// Makes room for the IP header of the other family, which is `growth` bytes longer. The caller must write that header,
+// the EtherType and the tag. Invalidates all packet pointers, and returns 0 on success.
+static __always_inline int resize_ip_header(struct xdp_md *ctx, int growth)
+{
+	return !resize_behind_macs(ctx, growth);
 }
 
 #ifdef MULTI_BUFFER
@@ -177,6 +203,11 @@ static __always_inline int adjust_l4_checksum(struct xdp_md *ctx, __be16 *checks
 	if (*checksum || !is_udp)
 		*checksum = !sum && is_udp ? 0xffff : sum;
 	return 0;
+}
+
+// Keeps the NIC's sum of the whole packet valid after bytes were replaced. A receiver on this machine may use it.
+static __always_inline void update_packet_sum(struct xdp_md *ctx, __u64 old_sum, __u64 new_sum)
+{
 }
 
 static __always_inline void decrement_hop_limit(struct xdp_md *ctx, struct ipv6hdr *ip)

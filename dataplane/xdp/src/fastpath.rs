@@ -11,14 +11,14 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::atomic::AtomicU64;
 use tidegate_dataplane::fastpath::{
     BUCKET_SIZES_PER_WORD, BUCKET_WORDS, CONTROL_BLOCK_WORDS, DIRTY_MARK_PAGE_WORDS, ENTRY_WORDS,
-    FastPathMemory, mark_page_count,
+    FastPathMemory, TRANSLATION_WORDS, mark_page_count,
 };
 use tidegate_dataplane::route::PortId;
 
 pub(crate) static FASTPATH_OBJECT: &[u8] =
     aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/tidegate-fastpath.bpf.o"));
 
-/// Maximum number of fast-path entries over all shards, which take 145 MiB. Entries cover the first slots of
+/// Maximum number of fast-path entries over all shards, which take 161 MiB. Entries cover the first slots of
 /// a session table, which are the ones filled first.
 const MAX_FASTPATH_ENTRIES: u32 = 1 << 20;
 /// Average number of fast-path entries per bucket of the index when all entries are in use: at most half of a
@@ -65,7 +65,7 @@ impl FastPathMaps {
             let max_entries = match name.as_str() {
                 "express_index" => buckets,
                 "express_sizes" => size_words,
-                "express_lanes" => entry_count,
+                "express_lanes" | "express_nat6" => entry_count,
                 "express_shards" => shards,
                 "express_marks" => pages,
                 _ => declared.max_entries(),
@@ -96,6 +96,7 @@ impl FastPathMaps {
             flow_hash_index: words("express_index", buckets as usize * BUCKET_WORDS)?,
             bucket_sizes: words("express_sizes", size_words as usize)?,
             entries: words("express_lanes", entry_count as usize * ENTRY_WORDS)?,
+            translations: words("express_nat6", entry_count as usize * TRANSLATION_WORDS)?,
             control_blocks: words("express_shards", shards as usize * CONTROL_BLOCK_WORDS)?,
             dirty_marks: words("express_marks", pages as usize * DIRTY_MARK_PAGE_WORDS)?,
             hash_key,

@@ -226,12 +226,13 @@ pub(crate) fn set_cloexec(fd: RawFd) -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Runs an XDP program on a frame (`BPF_PROG_TEST_RUN`) and returns the XDP action. `frame` is replaced with
-/// the program's output. `first_buffer_len` requires Linux 6.18.
-pub(crate) fn test_run_xdp(
+/// Runs a program on a frame (`BPF_PROG_TEST_RUN`) and returns its action. `frame` is replaced with the program's
+/// output. `first_buffer_len` is for XDP programs, and requires Linux 6.18.
+pub(crate) fn test_run(
     program: BorrowedFd<'_>,
     frame: &mut Vec<u8>,
     first_buffer_len: Option<u32>,
+    flags: u32,
 ) -> io::Result<u32> {
     /// The `test` member of `union bpf_attr`.
     #[repr(C)]
@@ -255,7 +256,7 @@ pub(crate) fn test_run_xdp(
         padding: u32,
     }
     const BPF_PROG_TEST_RUN: libc::c_long = 10;
-    // Leave space for the program to insert a VLAN tag.
+    // Leave space for the program to insert a VLAN tag and a longer IP header.
     let mut out = vec![0; frame.len() + 64];
     // A `struct xdp_md` with only `data_end` set.
     let context: Option<[u32; 6]> = first_buffer_len.map(|length| [0, length, 0, 0, 0, 0]);
@@ -267,6 +268,7 @@ pub(crate) fn test_run_xdp(
         size_out: u32::try_from(out.len()).map_err(io::Error::other)?,
         data_in: frame.as_ptr() as u64,
         data_out: out.as_mut_ptr() as u64,
+        flags,
         ..TestRunAttr::default()
     };
     // SAFETY: `run` has the layout that the kernel expects, and its unused fields are zero. The kernel reads

@@ -16,6 +16,8 @@ mod connections;
 mod damage;
 #[path = "fastpath/eligibility.rs"]
 mod eligibility;
+#[path = "fastpath/flows.rs"]
+mod flows;
 #[path = "fastpath/gso.rs"]
 mod gso;
 #[path = "fastpath/multi_buffer.rs"]
@@ -25,10 +27,13 @@ mod taps;
 #[allow(dead_code)]
 #[path = "../../../cluster-tests/fuzz/src/tcp/mod.rs"]
 mod tcp;
+#[path = "fastpath/translation.rs"]
+mod translation;
 #[path = "fastpath/vlans.rs"]
 mod vlans;
 
 use arrayvec::ArrayVec;
+use flows::*;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,6 +48,7 @@ use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RouteSnapshot,
 use tidegate_dataplane::time::Now;
 use tidegate_xdp::fastpath::FastPathMaps;
 use tidegate_xdp::program::{Hook, TestRunVerdict, XdpProgram};
+use translation::{Ipv6Translation, comparable};
 
 const PORTS: [PortId; 2] = [PortId(0), PortId(1)];
 
@@ -286,7 +292,8 @@ fn build_engine_with_config(config: EngineConfig, extra_policy: &str) -> Engine 
     build_engine_with_mtu(config, extra_policy, 1_500)
 }
 
-fn build_engine_with_mtu(config: EngineConfig, extra_policy: &str, mtu: u32) -> Engine {
+/// Returns the policy, and the IDs of its two zones.
+fn compile_policy(extra_policy: &str, revision: u32) -> (Arc<tidegate_rules::Policy>, [Option<ZoneId>; 2]) {
     let mut names = NameRegistry::default();
     let zones = "[[zone]]\nname = \"a\"\nservices = ['any']\n[[zone]]\nname = \"b\"\nservices = ['any']\n";
     let rule = |from, to| {
@@ -296,12 +303,15 @@ fn build_engine_with_mtu(config: EngineConfig, extra_policy: &str, mtu: u32) -> 
     };
     let text = format!("{zones}{}{}{extra_policy}", rule("a", "b"), rule("b", "a"));
     let file = tidegate_policy::check(&text, "test").parsed_policy.unwrap();
-    let policy = tidegate_rules::compile(&file, 1, &mut names).unwrap();
+    let policy = tidegate_rules::compile(&file, revision, &mut names).unwrap();
+    (Arc::new(policy), ["a", "b"].map(|zone| names.find_zone(zone)))
+}
+
+fn build_engine_with_mtu(config: EngineConfig, extra_policy: &str, mtu: u32) -> Engine {
+    let (policy, zones) = compile_policy(extra_policy, 1);
     let mut engine = Engine::new(config, Arc::new(RouteSnapshot::empty())).unwrap();
-    engine.set_policy(Arc::new(policy));
-    engine
-        .shard_state
-        .set_routes(Arc::new(two_port_routes(["a", "b"].map(|zone| names.find_zone(zone)), mtu).build()));
+    engine.set_policy(policy);
+    engine.shard_state.set_routes(Arc::new(two_port_routes(zones, mtu).build()));
     engine
 }
 
@@ -345,182 +355,18 @@ fn parse_address(text: &str) -> Addr {
     text.parse::<IpAddr>().unwrap().into()
 }
 
-fn sum_be16(bytes: &[u8]) -> u32 {
-    bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
-}
-
-fn fold_checksum(mut sum: u32) -> u16 {
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    sum as u16
-}
-
-/// A test flow and the next sequence numbers of its two endpoints.
-struct TestFlow {
-    is_ipv4: bool,
-    is_tcp: bool,
-    host_number: u8,
-    client_port: u16,
-    next_seq: [u32; 2],
-    /// The reply tuple, once it is known. With NAT, the engine chooses the ports.
-    reply_tuple: Option<Tuple>,
-}
-
-/// The ways in which a packet deviates from a plain one.
-#[derive(Default)]
-struct PacketOptions {
-    payload_len: usize,
-    /// Bytes that precede those of `payload_len`.
-    payload: Vec<u8>,
-    tcp_flags: Option<u8>,
-    has_ae_flag: bool,
-    ttl: Option<u8>,
-    partial_checksum: bool,
-    checksum_override: Option<u16>,
-    has_timestamps: bool,
-    extra_tcp_options: Vec<u8>,
-    /// Replaces the protocol and everything after the IP header.
-    raw_payload: Option<(u8, Vec<u8>)>,
-    zero_checksum: bool,
-    padding_len: usize,
-    is_fragment: bool,
-    foreign_dst_mac: bool,
-}
-
-impl TestFlow {
-    fn host_address(&self, side: usize) -> String {
-        match self.is_ipv4 {
-            true => format!("10.{}.0.{}", side + 1, self.host_number),
-            false => format!("fd0{}::{}", side + 1, self.host_number),
-        }
-    }
-
-    fn build_frame(&mut self, sender: usize, packet_options: &PacketOptions) -> Vec<u8> {
-        let reply_tuple = self.reply_tuple.filter(|_| sender == 1);
-        let ports = match reply_tuple {
-            Some(reply_tuple) => [reply_tuple.src_port, reply_tuple.dst_port],
-            None => [[self.client_port, 53], [53, self.client_port]][sender],
-        };
-        let mut transport: Vec<u8> = ports.iter().flat_map(|port| port.to_be_bytes()).collect();
-        let payload_len = packet_options.payload.len() + packet_options.payload_len;
-        let checksum_offset = if self.is_tcp {
-            let flags = packet_options.tcp_flags.unwrap_or(0x10);
-            transport.extend(self.next_seq[sender].to_be_bytes());
-            transport.extend(if flags & 0x10 == 0 { 0 } else { self.next_seq[1 - sender] }.to_be_bytes());
-            let timestamps: &[u8] =
-                if packet_options.has_timestamps { &[1, 1, 8, 10, 1, 2, 3, 4, 5, 6, 7, 8] } else { &[] };
-            let tcp_options = [timestamps, &packet_options.extra_tcp_options].concat();
-            transport.extend([
-                (5 + tcp_options.len() as u8 / 4) << 4 | u8::from(packet_options.has_ae_flag),
-                flags,
-                0xf0,
-                0,
-                0,
-                0,
-                0,
-                0,
-            ]);
-            transport.extend(tcp_options);
-            let seq_len = payload_len as u32 + u32::from(flags & 2 != 0) + u32::from(flags & 1 != 0);
-            self.next_seq[sender] = self.next_seq[sender].wrapping_add(seq_len);
-            16
-        } else {
-            transport.extend((8 + payload_len as u16).to_be_bytes());
-            transport.extend([0, 0]);
-            6
-        };
-        transport.extend(&packet_options.payload);
-        transport.extend((0..packet_options.payload_len).map(|n| n as u8 ^ 0x5a));
-        let protocol = if self.is_tcp { 6 } else { 17 };
-        let hosts = match reply_tuple {
-            Some(reply_tuple) => [reply_tuple.src, reply_tuple.dst].map(|address| address.to_string()),
-            None => [sender, 1 - sender].map(|side| self.host_address(side)),
-        };
-        let address_bytes: Vec<u8> = hosts
-            .iter()
-            .flat_map(|host| match host.parse().unwrap() {
-                IpAddr::V4(v4) => v4.octets().to_vec(),
-                IpAddr::V6(v6) => v6.octets().to_vec(),
-            })
-            .collect();
-        let pseudo_header_sum =
-            fold_checksum(sum_be16(&address_bytes) + protocol as u32 + transport.len() as u32);
-        let full_checksum = !fold_checksum(u32::from(pseudo_header_sum) + sum_be16(&transport));
-        let full_checksum = if full_checksum == 0 { 0xffff } else { full_checksum };
-        let checksum = packet_options.checksum_override.unwrap_or(if packet_options.partial_checksum {
-            pseudo_header_sum
-        } else {
-            full_checksum
-        });
-        if !packet_options.zero_checksum {
-            transport[checksum_offset..checksum_offset + 2].copy_from_slice(&checksum.to_be_bytes());
-        }
-        let (protocol, transport) = packet_options.raw_payload.clone().unwrap_or((protocol, transport));
-        let ttl = packet_options.ttl.unwrap_or(64);
-        let port = PORTS[sender];
-        let mut frame =
-            if packet_options.foreign_dst_mac { vec![2, 9, 9, 9, 9, 9] } else { port_mac(port).0.to_vec() };
-        frame.extend([2, 0, 0, if self.is_ipv4 { 1 } else { 2 }, port.0, self.host_number]);
-        if self.is_ipv4 {
-            let mut ip = vec![0x45, 0];
-            ip.extend((20 + transport.len() as u16).to_be_bytes());
-            ip.extend([0, 7, if packet_options.is_fragment { 0x20 } else { 0x40 }, 0, ttl, protocol, 0, 0]);
-            ip.extend(address_bytes);
-            let header_checksum = !fold_checksum(sum_be16(&ip));
-            ip[10..12].copy_from_slice(&header_checksum.to_be_bytes());
-            frame.extend([8, 0]);
-            frame.extend(ip);
-        } else {
-            frame.extend([0x86, 0xdd, 0x60, 0, 0, 0]);
-            frame.extend((transport.len() as u16).to_be_bytes());
-            frame.extend([protocol, ttl]);
-            frame.extend(address_bytes);
-        }
-        frame.extend(transport);
-        frame.resize(frame.len() + packet_options.padding_len, 0xee);
-        frame
-    }
-}
-
-fn sack_option(blocks: u8) -> Vec<u8> {
-    [1, 1, 5, 2 + 8 * blocks].into_iter().chain(2..2 + 8 * blocks).collect()
-}
-
-fn random_packet_options(random: &mut Random, is_tcp: bool) -> PacketOptions {
-    let mut packet_options = PacketOptions {
-        payload_len: [0, 1, 18, 100, 511, 512, 513, 1400][random.below(8) as usize],
-        has_timestamps: random.one_in(2),
-        partial_checksum: random.one_in(4),
-        padding_len: random.below(5) as usize * 3,
-        ..PacketOptions::default()
-    };
-    match random.below(40) {
-        0 => packet_options.tcp_flags = Some(random.next() as u8),
-        1 => packet_options.tcp_flags = Some(0x18),
-        2 => packet_options.ttl = Some(random.below(3) as u8),
-        // Such a FIN must be dropped. Damage that may pass is tested in `damage.rs`.
-        3 if is_tcp => {
-            packet_options.tcp_flags = Some(0x11);
-            packet_options.checksum_override = Some(random.next() as u16);
-        }
-        4 => packet_options.extra_tcp_options = sack_option(1 + random.below(3) as u8),
-        5 if !is_tcp => packet_options.zero_checksum = true,
-        6 => packet_options.is_fragment = true,
-        7 => packet_options.foreign_dst_mac = true,
-        8 => packet_options.payload_len = 1_600,
-        _ => {}
-    }
-    packet_options
-}
-
+/// Returns the forwarded frame. NAT64 may send several fragments, which are joined.
 fn process_in_engine(engine: &mut Engine, port: PortId, bytes: Vec<u8>, now: Now) -> Option<Vec<u8>> {
     let mut frames = [FrameBuffer::new(port, bytes)];
     let mut verdicts: ArrayVec<Verdict, BATCH_MAX> = ArrayVec::new();
     engine.forwarder.outbox().clear();
     engine.process_batch(&mut frames, &mut verdicts, now);
-    let [frame] = frames;
-    matches!(verdicts[0], Verdict::Transmit(_)).then_some(frame.bytes)
+    let [FrameBuffer { bytes, .. }] = frames;
+    if matches!(verdicts[0], Verdict::Transmit(_)) {
+        return Some(bytes);
+    }
+    let translated = engine.forwarder.outbox().packets_to_transmit().filter(|(_, it)| it[12] != bytes[12]);
+    translated.map(|(_, it)| comparable(&bytes, it.to_vec())).reduce(|all, next| [all, next].concat())
 }
 
 fn list_sessions(engine: &Engine, now: Now) -> Vec<SessionSnapshot> {
@@ -539,10 +385,11 @@ fn fastpath_output_matches_engine_only() {
 }
 
 /// Sends random packets through an engine with `fastpath` and an engine without it, and compares the results.
-/// Odd seeds use NAT.
+/// Odd seeds use IPv4 NAT, and four seeds in a row cover each translation of IPv6.
 fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64) {
     let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    let extra_policy = if seed.is_multiple_of(2) { "" } else { NAT_RULES };
+    let translation = Ipv6Translation::ALL[(seed % 4) as usize];
+    let extra_policy = &[if seed.is_multiple_of(2) { "" } else { NAT_RULES }, translation.policy()].concat();
     let (mut accelerated, mut reference) = (build_engine(extra_policy), build_engine(extra_policy));
     fastpath.attach(&mut accelerated);
     let mut flows: Vec<TestFlow> = (0..8u8)
@@ -551,12 +398,12 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
             is_tcp: n & 2 == 0,
             host_number: 2 + n / 4,
             client_port: 4000,
+            translation,
             next_seq: [1_000, 4_294_960_000],
             reply_tuple: None,
         })
         .collect();
-    // `fastpath_v4_packets` counts the IPv4 packets on the fast path, which may be translated.
-    let (mut now, mut fastpath_packets, mut fastpath_v4_packets) = (Now(1_000_000), 0, 0);
+    let (mut now, mut fastpath_v6_packets, mut fastpath_v4_packets) = (Now(1_000_000), 0, 0);
     for step in 0..400 {
         now = Now(now.0 + [0, 1, 30, 700][random.below(4) as usize]);
         let (flow, sender) = (&mut flows[random.below(8) as usize], random.below(2) as usize);
@@ -569,20 +416,9 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
                 PacketOptions { tcp_flags: Some(flags), payload_len: 0, ..PacketOptions::default() };
             let frame = flows[step % 8].build_frame(handshake_step % 2, &packet_options);
             let port = PORTS[handshake_step % 2];
-            assert_eq!(
-                process_in_engine(&mut accelerated, port, frame.clone(), now),
-                process_in_engine(&mut reference, port, frame, now)
-            );
-            let (client, protocol) =
-                (flows[step % 8].host_address(0), if flows[step % 8].is_tcp { 6 } else { 17 });
-            let belongs_to_flow = |session: &SessionSnapshot| {
-                let original_tuple = session.directions[0].tuple;
-                (original_tuple.src.to_string(), original_tuple.protocol) == (client.clone(), protocol)
-            };
-            flows[step % 8].reply_tuple = list_sessions(&reference, now)
-                .iter()
-                .find(|session| belongs_to_flow(session))
-                .map(|s| s.directions[1].tuple);
+            let expected = process_in_engine(&mut reference, port, frame.clone(), now);
+            assert_eq!(process_in_engine(&mut accelerated, port, frame, now), expected);
+            flows[step % 8].learn_reply_tuple(expected.as_ref());
             continue;
         }
         let (frame, port) = (flow.build_frame(sender, &packet_options), PORTS[sender]);
@@ -593,10 +429,10 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
         }
         let mut fastpath_frame = frame.clone();
         let took_fastpath = fastpath.forward(port, &mut fastpath_frame);
-        fastpath_packets += u32::from(took_fastpath);
+        fastpath_v6_packets += u32::from(took_fastpath && !flow.is_ipv4);
         fastpath_v4_packets += u32::from(took_fastpath && flow.is_ipv4);
         let forwarded = if took_fastpath {
-            Some(fastpath_frame)
+            Some(comparable(&frame, fastpath_frame))
         } else {
             process_in_engine(&mut accelerated, port, frame.clone(), now)
         };
@@ -609,9 +445,9 @@ fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64
             "seed {seed}, step {step}, by the fast path: {took_fastpath}"
         );
     }
-    let fastpath_counts = (fastpath_packets, fastpath_v4_packets);
+    let fastpath_counts = (fastpath_v6_packets, fastpath_v4_packets);
     assert!(
-        fastpath_counts.0 > 100 && fastpath_counts.1 > 40,
+        fastpath_counts.0 + fastpath_counts.1 > 100 && fastpath_counts.0.min(fastpath_counts.1) > 40,
         "seed {seed}: the fast path was hardly used: {fastpath_counts:?}"
     );
 }

@@ -72,7 +72,7 @@ tidegate_policy::table_keys! {
     ///
     /// The fast path does not change how the policy, timeouts, counters and logs work. However, when a TCP
     /// connection on the fast path is established or closed, replication of that change can take up to 10 ms
-    /// longer. The fast path needs `table.capacity` × 144 bytes of memory, up to a maximum of 144 MiB.
+    /// longer. The fast path needs `table.capacity` × 160 bytes of memory, up to a maximum of 160 MiB.
     ///
     /// `tidegate status` and `tidegate port list -o wide` show which interfaces use the fast path, and why
     /// the others do not.

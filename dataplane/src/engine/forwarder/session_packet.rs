@@ -108,7 +108,7 @@ impl Forwarder {
             &egress,
             nat_rewrite.as_ref(),
         );
-        if verdict == Verdict::Transmit(egress.port) {
+        if verdict == translation.verdict_if_forwarded(egress.port) {
             if track_result == TrackResult::NeedsAlg && direction == Direction::Reply && !egress.is_relay {
                 rewrite_ftp_server_address(&state.sessions, &state.nat, frame.data_mut(), ctx, slot);
             }

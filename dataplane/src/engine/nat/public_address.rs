@@ -53,6 +53,54 @@ impl NatState {
         Tuple { src: self.public_source(sessions, slot, direction).unwrap_or(tuple.src), ..tuple }
     }
 
+    /// Returns the tuples with which the session's requests arrive and leave, if the same two describe its replies, and
+    /// prefix translation changes at most one address. Hairpin traffic changes both.
+    #[inline]
+    pub(in crate::engine) fn reversible_tuples(
+        &self,
+        sessions: &Sessions,
+        slot: SlotId,
+    ) -> Option<[Tuple; 2]> {
+        let original: Tuple = sessions.original_tuple(slot);
+        match self
+            .nat_rules()
+            .filter(|nat| nat.has_prefix_nat() && sessions.translation(slot) == Translation::Ipv6)
+        {
+            Some(nat) => self.tuples_with_prefixes(nat, sessions, slot),
+            None => Some([original, self.nat_tuple(sessions, slot).unwrap_or(original)]),
+        }
+    }
+
+    fn tuples_with_prefixes(&self, nat: &NatRules, sessions: &Sessions, slot: SlotId) -> Option<[Tuple; 2]> {
+        let original: Tuple = sessions.original_tuple(slot);
+        let Tuple { src: client, dst: server, .. } = original;
+        if [client, server].into_iter().any(|host| nat.prefix_nat_to_private(host).is_some()) {
+            return None;
+        }
+        // A packet to a public address is translated as hairpin traffic if its source has a public address too.
+        let is_reversible = |host: Addr, public: Addr, remote: Addr| {
+            nat.prefix_nat_to_private(public) == Some(host)
+                && nat.prefix_nat_to_public_zoneless(remote).is_none()
+        };
+        // A request to another prefix than the session's moves the session.
+        let has_own_prefix = |public: Addr| match sessions.uplink_entry(slot).uplink() {
+            SessionUplink::Inbound { public_prefix, .. } => {
+                self.public_prefix_tag(public) == Some(public_prefix)
+            }
+            _ => false,
+        };
+        match Direction::BOTH.map(|direction| self.public_source(sessions, slot, direction)) {
+            [None, None] => Some([original; 2]),
+            [Some(src), None] if is_reversible(client, src, server) => {
+                Some([original, Tuple { src, ..original }])
+            }
+            [None, Some(dst)] if is_reversible(server, dst, client) && has_own_prefix(dst) => {
+                Some([Tuple { dst, ..original }, original])
+            }
+            _ => None,
+        }
+    }
+
     /// Returns the public address of `host` for a packet of the session that travels in `direction`, or `None`
     /// if no prefix translation applies.
     pub(in crate::engine) fn public_ipv6_address(

@@ -1,7 +1,7 @@
 //! Decides which directions of a session are offloaded to the XDP fast path (`docs/internals/fast-path.md`). A
 //! direction qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
 
-use crate::addr::{Addr, Tuple, proto};
+use crate::addr::proto;
 use crate::engine::hot_flag;
 use crate::engine::state::borrowers::Offloader;
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
@@ -40,13 +40,14 @@ impl Offloader<'_> {
         if could_reorder || params.paths[direction].is_none() {
             return;
         }
-        if self.sessions.fastpath_shard().has_current_generation_entry(slot) {
-            // The XDP program may be writing the state of the other direction.
+        let Some(tuples) = self.nat.reversible_tuples(self.sessions, slot) else {
+            return self.sessions.unoffload(slot);
+        };
+        if self.sessions.fastpath_shard().has_conflicting_entry(slot, &tuples) {
             self.sessions.unoffload(slot);
         }
-        let (original, positions) = (self.sessions.original_tuple(slot), self.fastpath_positions(slot));
-        let translated: Tuple = self.nat.nat_tuple(self.sessions, slot).unwrap_or(original);
-        self.sessions.fastpath_mut().offload_session(slot, [&original, &translated], positions, &params);
+        let positions: [FastPathDirState; 2] = self.fastpath_positions(slot);
+        self.sessions.fastpath_mut().offload_session(slot, &tuples, positions, &params);
     }
 
     fn fastpath_positions(&self, slot: SlotId) -> [FastPathDirState; 2] {
@@ -85,7 +86,7 @@ impl Offloader<'_> {
             || hot.flags & (hot_flag::NEEDS_REEVALUATION | hot_flag::AWAITING_PEER_ACK) != 0
             || cold.has_local_flag(local_flag::WATCHED_FOR_STALL)
             || hot.policy_stamp != self.activation.stamp;
-        if !is_eligible || needs_engine || !hot.low_addr.is_v4() && self.has_prefix_translation(slot) {
+        if !is_eligible || needs_engine {
             return None;
         }
         // The first packet of the other direction changes how the engine tracks such a session.
@@ -129,16 +130,6 @@ impl Offloader<'_> {
         // than the last restart of the idle timer.
         fastpath_window_scales(&cold.tracking_by_direction)
             .filter(|_| is_tracked && self.sessions.hot(slot).last_seen_ms == now_ms)
-    }
-
-    /// Returns true if the packets of an IPv6 session need the prefix translation that only the engine performs.
-    fn has_prefix_translation(&self, slot: SlotId) -> bool {
-        let Some(nat) = self.nat.nat_rules().filter(|nat| nat.has_prefix_nat()) else { return false };
-        let (hot, is_public) =
-            (self.sessions.hot(slot), |host: Addr| nat.prefix_nat_to_private(host).is_some());
-        is_public(hot.low_addr)
-            || is_public(hot.high_addr)
-            || Direction::BOTH.into_iter().any(|it| self.nat.public_source(self.sessions, slot, it).is_some())
     }
 
     /// Returns the path that the engine gave the latest packet in `direction`, if the XDP program can take it.

@@ -241,7 +241,7 @@ impl XdpProgram {
         frame: &mut Vec<u8>,
         first_buffer_len: Option<u32>,
     ) -> io::Result<TestRunVerdict> {
-        match sys::test_run_xdp(self.selected_build_fd(), frame, first_buffer_len)? {
+        match sys::test_run(self.selected_build_fd(), frame, first_buffer_len, 0)? {
             XDP_PASS => Ok(TestRunVerdict::Passed),
             XDP_DROP => Ok(TestRunVerdict::Dropped),
             XDP_REDIRECT => Ok(TestRunVerdict::Redirected),

@@ -79,6 +79,14 @@ impl XdpProgram {
             .map_or(Ok(()), |reason| Err(PortError::LoadFailed { reason, permission_denied: false }))
     }
 
+    /// Runs the TC program on a frame as if the NIC had summed the whole packet, for tests. Fails if that sum is wrong
+    /// afterwards. Kernels before Linux 6.11 refuse this as invalid input.
+    pub fn test_run_with_packet_sum(&self, frame: &mut Vec<u8>) -> std::io::Result<()> {
+        const BPF_F_TEST_SKB_CHECKSUM_COMPLETE: u32 = 1 << 2;
+        let program: &TcProgram = self.tc_program.as_ref().ok_or(std::io::ErrorKind::NotFound)?;
+        crate::sys::test_run(program.fd.as_fd(), frame, None, BPF_F_TEST_SKB_CHECKSUM_COMPLETE).map(drop)
+    }
+
     /// Attaches or removes `tidegate_host`. Without it, the kernel drops the frames for a virtual MAC address that the
     /// XDP program passes on a veth.
     pub(crate) fn update_host_program(&mut self, device: &InterfaceInfo) -> Result<(), PortError> {

@@ -11,12 +11,14 @@ const STEPS: usize = 120;
 /// connection closes towards the end.
 #[root_test]
 fn asymmetric_pair_matches_engine_only() {
-    for (is_tcp, policy) in [(true, ""), (true, NAT_RULES), (false, ""), (false, NAT_RULES)] {
+    let cases = Ipv6Translation::ALL.into_iter().zip(["", NAT_RULES, "", NAT_RULES]);
+    for (is_tcp, (translation, ipv4_nat)) in cases.flat_map(|case| [(true, case), (false, case)]) {
+        let policy = &[ipv4_nat, translation.policy()].concat();
         let mut pairs = [true, false].map(|has_fastpath| NodePair::new(policy, has_fastpath));
         for node in pairs.iter_mut().flat_map(|pair| &mut pair.nodes) {
             node.engine.shard_state.set_snat_port_blocks([5].into_iter().collect());
         }
-        let (mut random, mut one_sided_packets) = (Random(93), [0; 2]);
+        let (mut random, mut one_sided_packets) = (Random(93), [[0; 2]; 2]);
         for round in 0..150 {
             let next_seq = [random.next() as u32, u32::MAX - 5_000];
             let mut flow = TestFlow {
@@ -24,6 +26,7 @@ fn asymmetric_pair_matches_engine_only() {
                 is_tcp,
                 host_number: 2 + round % 2,
                 client_port: 4_000 + u16::from(round),
+                translation,
                 next_seq,
                 reply_tuple: None,
             };
@@ -59,7 +62,9 @@ fn asymmetric_pair_matches_engine_only() {
                 let context =
                     format!("round {round}, step {step}, sender {sender}, fast path {}: {policy}", actual.1);
                 assert_eq!(actual.0, expected.0, "{context}");
-                one_sided_packets[sender] += usize::from(actual.1 && node_of[0] != node_of[1]);
+                flow.learn_reply_tuple(expected.0.as_ref());
+                one_sided_packets[usize::from(flow.is_ipv4)][sender] +=
+                    usize::from(actual.1 && node_of[0] != node_of[1]);
                 if step < 4 || !random.one_in(3) {
                     let delay_ms = [1, 1, 30, 2_000][random.below(4) as usize];
                     let [actual, expected] = pairs.each_mut().map(|pair| {
@@ -71,8 +76,6 @@ fn asymmetric_pair_matches_engine_only() {
                     assert_eq!(actual, expected, "{context}");
                     assert!(step > 0 || expected.iter().all(Option::is_some), "{context}");
                 }
-                flow.reply_tuple =
-                    flow.reply_tuple.or_else(|| Some(pairs[1].nodes[1].sessions()[0].directions[1].tuple));
             }
             for pair in &mut pairs {
                 pair.nodes.iter_mut().for_each(|node| {
@@ -86,6 +89,11 @@ fn asymmetric_pair_matches_engine_only() {
                 pair.replicas_after(1_100);
             }
         }
-        assert!(one_sided_packets.iter().all(|count| *count > 150 * STEPS / 10), "{one_sided_packets:?}");
+        for (counts, rounds) in one_sided_packets.into_iter().zip([50, 100]) {
+            assert!(
+                counts.iter().all(|count| *count > rounds * STEPS / 10),
+                "{one_sided_packets:?}: {policy}"
+            );
+        }
     }
 }

@@ -41,6 +41,7 @@ impl Segment {
             is_tcp: true,
             host_number: 2,
             client_port,
+            translation: Ipv6Translation::None,
             next_seq,
             reply_tuple: None,
         };
@@ -59,7 +60,7 @@ impl Segment {
 /// An engine, with or without the XDP fast path.
 pub(super) struct TestNode {
     pub(super) engine: Engine,
-    fastpath: Option<KernelFastPath>,
+    pub(super) fastpath: Option<KernelFastPath>,
     pub(super) now: Now,
 }
 
@@ -82,10 +83,10 @@ impl TestNode {
 
     /// Processes a frame. Returns the transmitted frame, if any, and whether the fast path forwarded it.
     pub(super) fn process_frame(&mut self, sender: usize, frame: &[u8]) -> (Option<Vec<u8>>, bool) {
-        let mut frame = frame.to_vec();
-        match self.fastpath.as_mut().is_some_and(|fastpath| fastpath.forward(PORTS[sender], &mut frame)) {
-            true => (Some(frame), true),
-            false => (process_in_engine(&mut self.engine, PORTS[sender], frame, self.now), false),
+        let mut output = frame.to_vec();
+        match self.fastpath.as_mut().is_some_and(|fastpath| fastpath.forward(PORTS[sender], &mut output)) {
+            true => (Some(comparable(frame, output)), true),
+            false => (process_in_engine(&mut self.engine, PORTS[sender], output, self.now), false),
         }
     }
 

@@ -17,6 +17,9 @@ impl Twins {
         let frame = flow.build_frame(sender, options);
         self.0.iter_mut().for_each(|node| node.advance_ms(100));
         let [actual, expected] = self.0.each_mut().map(|node| node.process_frame(sender, &frame));
+        flow.learn_reply_tuple(
+            expected.0.as_ref().filter(|_| sender == 0 && flow.translation != Ipv6Translation::None),
+        );
         assert_eq!((actual.0, self.0[0].sessions()), (expected.0, self.0[1].sessions()), "{frame:02x?}");
         actual.1
     }
@@ -27,7 +30,15 @@ impl Twins {
 }
 
 pub(super) fn new_flow(is_ipv4: bool, is_tcp: bool) -> TestFlow {
-    TestFlow { is_ipv4, is_tcp, host_number: 2, client_port: 4_000, next_seq: [7, 9], reply_tuple: None }
+    TestFlow {
+        is_ipv4,
+        is_tcp,
+        host_number: 2,
+        client_port: 4_000,
+        translation: Ipv6Translation::None,
+        next_seq: [7, 9],
+        reply_tuple: None,
+    }
 }
 
 #[root_test]
@@ -169,18 +180,6 @@ fn inner_checksum_is_completed_behind_an_outer_one() {
                 assert_eq!(twins.0[0].process_frame(0, &frame).0, expected, "{header:?} {variant}");
             }
         }
-    }
-}
-
-#[root_test]
-fn only_translated_ipv6_stays_in_engine() {
-    for (prefix, is_offloaded) in [("fd01::/64", false), ("fd07::/64", true)] {
-        let mut twins = Twins::new(&format!(
-            "[[static_nat]]\nname = \"s\"\nzone = \"b\"\ninside = \"{prefix}\"\noutside = \"2001:db8::/64\"\n"
-        ));
-        let mut flow = new_flow(false, false);
-        assert_eq!((0..20).any(|_| twins.send(&mut flow, 0, &PacketOptions::default())), is_offloaded);
-        assert_eq!(twins.0[0].sessions().len(), 1);
     }
 }
 

@@ -38,13 +38,16 @@ impl Comparison {
             is_tcp,
             host_number: 2,
             client_port: 4000,
+            translation: Ipv6Translation::ALL
+                .into_iter()
+                .find(|it| it.policy() == policy)
+                .unwrap_or(Ipv6Translation::None),
             next_seq: [4_294_960_000, 1_000],
             reply_tuple: None,
         };
         let mut it = Comparison { nodes, flow };
         for (sender, flags) in [(0, 0x02), (1, 0x12), (0, 0x10), (1, 0x10)] {
             it.send(sender, Offload::Checksum, PacketOptions { tcp_flags: Some(flags), ..payload(0) });
-            it.flow.reply_tuple = Some(list_sessions(&it.nodes[1].1, NOW)[0].directions[1].tuple);
         }
         it
     }
@@ -52,10 +55,12 @@ impl Comparison {
     /// Checks that both nodes agree. Returns the number of forwarded segments, and whether they took the fast path.
     fn send(&mut self, sender: usize, offload: Offload, options: PacketOptions) -> (usize, bool) {
         let frame = self.flow.build_frame(sender, &options);
-        let [(result, took_fastpath), (expected, _)] = self.nodes.each_mut().map(|(fastpath, engine)| {
+        let [(mut result, took_fastpath), (expected, _)] = self.nodes.each_mut().map(|(fastpath, engine)| {
             let (mut frames, took_fastpath) =
                 fastpath.taps.as_ref().unwrap().receive(PORTS[sender], &frame, offload);
-            if !took_fastpath {
+            if took_fastpath {
+                frames = frames.into_iter().map(|it| comparable(&frame, it)).collect();
+            } else {
                 frames = frames
                     .into_iter()
                     .filter_map(|it| process_in_engine(engine, PORTS[sender], it, NOW))
@@ -64,6 +69,14 @@ impl Comparison {
             engine.shard_state.poll_fastpath_tcp_changes(NOW);
             ((frames, list_sessions(engine, NOW)), took_fastpath)
         });
+        self.flow.learn_reply_tuple(expected.0.first());
+        // With NAT64, the last segment has the DF flag of the others, however short it is.
+        if let ([first, .., last], Some(short)) = (&mut result.0[..], expected.0.last())
+            && took_fastpath
+            && (frame[12], last[12]) == (0x86, 8)
+        {
+            assert_eq!(std::mem::replace(&mut last[20], short[20]), first[20]);
+        }
         assert!(
             result.0 == expected.0,
             "{} segments instead of {}, or other bytes",
@@ -86,7 +99,9 @@ fn payload(payload_len: usize) -> PacketOptions {
 /// The second port has `partial_checksums = false`, which must not affect what GRO has merged.
 #[root_test]
 fn bytes_and_counters_match_those_of_the_segments() {
-    for (is_ipv4, policy) in [(true, ""), (true, NAT_RULES), (false, "")] {
+    for (is_ipv4, policy) in
+        [(true, ""), (true, NAT_RULES)].into_iter().chain(Ipv6Translation::ALL.map(|it| (false, it.policy())))
+    {
         let (mut it, mut random) = (Comparison::new(is_ipv4, true, policy), Random(7));
         for step in 0..100 {
             let (sender, mss) = (step % 2, [88, 536, 1399][random.below(3) as usize]);
@@ -139,6 +154,23 @@ fn each_segment_must_fit_the_mtu() {
     }
 }
 
+/// The limits are the largest payloads towards IPv4 and towards IPv6, and that of a server without DF.
+#[root_test]
+fn each_segment_must_fit_after_nat64() {
+    for (sender, lacks_dont_fragment, mss, forwarded_beyond) in
+        [(0, false, 1_460, 1), (1, false, 1_440, 1), (1, true, 1_220, 3)]
+    {
+        let mut it = Comparison::new(false, true, Ipv6Translation::Nat64.policy());
+        let options = || PacketOptions { lacks_dont_fragment, ..payload(3_000) };
+        assert_eq!(it.send(sender, Offload::Segments(mss), options()), (3, true));
+        assert_eq!(it.send(sender, Offload::Segments(mss + 1), options()), (forwarded_beyond, false));
+        assert!(
+            !lacks_dont_fragment || !it.send(sender, Offload::Checksum, payload(10)).1,
+            "this overtakes them"
+        );
+    }
+}
+
 /// Segmentation turns the padding into payload, which the window check would miss.
 #[root_test]
 fn padded_packet_is_segmented_and_never_overtaken() {
@@ -160,7 +192,15 @@ fn udp_datagrams_are_forwarded_together() {
     if version.split('.').take(2).map(|it| it.parse::<u32>().unwrap()).lt([6, 2]) {
         return println!("skipped: this test needs Linux 6.2");
     }
-    for (is_ipv4, policy, size) in [(true, "", 1_472), (true, NAT_RULES, 1_472), (false, "", 1_452)] {
+    let mut nat64 = Comparison::new(false, false, Ipv6Translation::Nat64.policy());
+    assert_eq!(
+        [0, 1].map(|sender| nat64.send(sender, Offload::Segments(1_452), payload(30_000))),
+        [(21, true); 2]
+    );
+    let prefix = Ipv6Translation::SourcePrefix.policy();
+    for (is_ipv4, policy, size) in
+        [(true, "", 1_472), (true, NAT_RULES, 1_472), (false, "", 1_452), (false, prefix, 1_452)]
+    {
         let mut it = Comparison::new(is_ipv4, false, policy);
         assert_eq!(
             [0, 1].map(|sender| it.send(sender, Offload::Segments(size), payload(30_000))),
@@ -180,6 +220,8 @@ fn only_correct_checksums_pass_after_gro() {
         (true, false, PORT_FORWARD),
         (false, true, ""),
         (false, false, ""),
+        (false, true, Ipv6Translation::Nat64.policy()),
+        (false, false, Ipv6Translation::Nat64.policy()),
     ] {
         let mut it = Comparison::with_devices(
             is_ipv4,

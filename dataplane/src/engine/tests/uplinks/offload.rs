@@ -48,3 +48,17 @@ fn session_with_lost_uplink_is_not_offloaded() {
     site.assert_forwards(&flow);
     assert!(forwards(&fastpath, &flow.sent));
 }
+
+// Fails if the fast path keeps answering from the old public prefix after the client has moved to the other.
+#[test]
+fn inbound_session_leaves_the_fast_path_with_its_prefix() {
+    let (mut site, fastpath) = site_with_fastpath(&PREFIX_NAT.replace("backup", "outside"));
+    let [first, second] = [PUBLIC_A, PUBLIC_B].map(|public| inbound(V6, proto::UDP, public, 4000));
+    let flow = site.open(ProviderA, first);
+    assert_eq!([first, second].map(|it| forwards(&fastpath, &it)), [true, false]);
+    let moved = site.start(ProviderB, second);
+    assert!(!forwards(&fastpath, &flow.received.reversed()));
+    site.wait_ms(1_100);
+    site.assert_forwards(&moved);
+    assert_eq!([first, second].map(|it| forwards(&fastpath, &it)), [false, true]);
+}

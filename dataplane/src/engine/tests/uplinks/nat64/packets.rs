@@ -87,10 +87,11 @@ fn capture_shows_both_families_as_forwarded() {
     assert_eq!(site.active().take_dispositions(&owner), [request, reply, request].concat());
 }
 
-// Fails if the fast path, which cannot translate, forwards the client's packets as IPv6.
+// Fails if the fast path takes an IPv6 packet from the server's address for a reply.
 #[test]
-fn sessions_stay_out_of_the_fast_path() {
+fn sessions_are_offloaded_under_both_tuples() {
     let (mut site, fastpath) = offload::site_with_fastpath(NAT64);
-    let flows = [to_remote(proto::UDP, 4000), outbound(V6, proto::UDP, 4000)].map(|it| site.open(Lan, it));
-    assert_eq!(flows.map(|flow| offload::forwards(&fastpath, &flow.sent)), [false, true]);
+    let flow = site.open(Lan, to_remote(proto::UDP, 4000));
+    let tuples = [flow.sent, flow.received.reversed(), flow.sent.reversed(), flow.received];
+    assert_eq!(tuples.map(|tuple| offload::forwards(&fastpath, &tuple)), [true, true, false, false]);
 }
