@@ -42,16 +42,18 @@ static __always_inline int is_simple_nat64_reply(hook_context *ctx, struct fastp
 }
 
 // Like `match_direction`, for an entry that has a `union translation`.
-static __always_inline int match_translated(hook_context *ctx, struct fastpath_entry *entry,
-					    const struct parsed_packet *pkt)
+static __always_inline int match_translated(hook_context *ctx, struct fastpath_entry *entry, struct parsed_packet *pkt)
 {
 	__u32 flags = entry->next_hops[1].packed;
 	const struct ip_address *src, *dst;
 	const union translation *to;
 
-	// The largest GSO packets do not fit the length field of IPv4.
-	if (!tuple_differs(entry, &pkt->src, &pkt->dst, pkt->ports))
-		return gso_size(ctx) && !pkt->needs_segmentation && pkt->l4_length + sizeof(struct iphdr) > 0xffff ? -1 : 0;
+	if (!tuple_differs(entry, &pkt->src, &pkt->dst, pkt->ports)) {
+		// The largest GSO packets do not fit the length field of IPv4.
+		if (gso_size(ctx) && flags & NAT64_FLAG && pkt->l4_length + sizeof(struct iphdr) > 0xffff)
+			pkt->needs_segmentation = 1;
+		return 0;
+	}
 	to = find_translation(pkt->entry_index);
 	if (!to)
 		return -1;

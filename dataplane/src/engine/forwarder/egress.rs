@@ -48,6 +48,11 @@ impl Forwarder {
         let (id, egress): (EgressId, Egress) = egress_for_route(&state.routes, route.resolution)?;
         state.routing.usage.add_egress(id);
         let generation: u32 = state.routing.egress_generation;
+        // Writing would take the session out of the fast path, which may be forwarding its other direction.
+        let known = state.sessions.hot(slot);
+        if (known.egress_route_generation, known.egress_ids[direction]) == (generation, id.0) {
+            return Ok(egress);
+        }
         let hot = state.sessions.hot_mut(slot);
         if hot.egress_route_generation != generation {
             hot.egress_ids = [EgressId::UNRESOLVED.0; 2];

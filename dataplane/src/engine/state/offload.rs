@@ -1,7 +1,7 @@
 //! Decides which directions of a session are offloaded to the XDP fast path (`docs/internals/fast-path.md`). A
 //! direction qualifies only if the engine is certain to forward its next ordinary packet, and knows how.
 
-use crate::addr::proto;
+use crate::addr::{Tuple, proto};
 use crate::engine::hot_flag;
 use crate::engine::state::borrowers::Offloader;
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
@@ -33,16 +33,15 @@ impl Offloader<'_> {
                 .fastpath_shard()
                 .refresh_tcp_state_if_idle(slot, &self.fastpath_positions(slot));
         }
-        let Some(params) = self.offload_params(slot, direction) else { return self.sessions.unoffload(slot) };
+        let Some((tuples, params)) = self.offload_params(slot, direction) else {
+            return self.sessions.unoffload(slot);
+        };
         // Both hosts wait for the SYN-ACK to arrive, so no later segment can be queued for the engine yet.
         let could_reorder: bool =
             state != State::SynReceived && self.sessions.fastpath_shard().offload_could_reorder(gap_ms);
         if could_reorder || params.paths[direction].is_none() {
             return;
         }
-        let Some(tuples) = self.nat.reversible_tuples(self.sessions, slot) else {
-            return self.sessions.unoffload(slot);
-        };
         if self.sessions.fastpath_shard().has_conflicting_entry(slot, &tuples) {
             self.sessions.unoffload(slot);
         }
@@ -54,8 +53,9 @@ impl Offloader<'_> {
         Direction::BOTH.map(|direction| self.sessions.fastpath_dir_state(slot, direction))
     }
 
-    /// Returns `None` if the session's next packet may need the engine, whatever its path.
-    fn offload_params(&self, slot: SlotId, direction: Direction) -> Option<OffloadParams> {
+    /// Returns the tuples and the parameters of the entry, or `None` if the session's next packet may need the engine,
+    /// whatever its path.
+    fn offload_params(&self, slot: SlotId, direction: Direction) -> Option<([Tuple; 2], OffloadParams)> {
         let (hot, cold) = (self.sessions.hot(slot), self.sessions.cold_lines(slot));
         // With `half_close_time_wait`, segments from a closed direction must not restart the idle timer (J6),
         // but every fast path packet restarts it.
@@ -91,7 +91,8 @@ impl Offloader<'_> {
         }
         // The first packet of the other direction changes how the engine tracks such a session.
         let is_opposite_excluded: bool = is_one_sided_tcp || state == State::OneWay;
-        Some(OffloadParams {
+        let tuples: [Tuple; 2] = self.nat.reversible_tuples(self.sessions, slot)?;
+        let params = OffloadParams {
             window_scales: if hot.protocol == proto::TCP {
                 self.offloaded_window_scales(slot, direction, is_one_sided_tcp)?
             } else {
@@ -106,7 +107,8 @@ impl Offloader<'_> {
             },
             passes_fins_to_engine: passes_fins_to_engine || is_one_sided_tcp,
             is_one_sided_tcp,
-        })
+        };
+        Some((tuples, params))
     }
 
     /// Returns `None` if the XDP program cannot continue the tracking of the connection.

@@ -171,6 +171,16 @@ fn each_segment_must_fit_after_nat64() {
     }
 }
 
+#[root_test]
+fn packet_that_is_too_long_for_ipv4_is_segmented_and_never_overtaken() {
+    let mut it = Comparison::new(false, true, Ipv6Translation::Nat64.policy());
+    assert!(it.send(0, Offload::Segments(1_440), payload(60_000)).1);
+    it.acknowledge(1);
+    assert!(!it.send(0, Offload::Segments(1_440), payload(65_496)).1);
+    it.acknowledge(1);
+    assert!(!it.send(0, Offload::Checksum, payload(10)).1);
+}
+
 /// Segmentation turns the padding into payload, which the window check would miss.
 #[root_test]
 fn padded_packet_is_segmented_and_never_overtaken() {

@@ -3,6 +3,7 @@
 
 use super::eligibility::{Twins, new_flow};
 use super::*;
+use tidegate_dataplane::route::{RoutingAction, RoutingRule, TableId};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Ipv6Translation {
@@ -135,6 +136,30 @@ fn engine_adds_the_checksum_that_a_reply_lacks() {
     let (mut twins, mut flow) = offloaded_udp(Ipv6Translation::Nat64);
     assert!(!twins.send(&mut flow, 1, &PacketOptions { zero_checksum: true, ..payload(100) }));
     assert!(twins.send(&mut flow, 1, &payload(100)));
+}
+
+/// With such a rule, the engine routes every packet anew. Fails if a backlog of replies then sends the requests to the
+/// engine too, where later ones would overtake them.
+#[root_test]
+fn replies_in_the_engine_leave_requests_offloaded_despite_an_ingress_rule() {
+    let (mut twins, mut flow) = offloaded_udp(Ipv6Translation::Nat64);
+    let mut routes = two_port_routes(compile_policy("", 1).1, 1_500);
+    let action = RoutingAction::Lookup { table: TableId::MAIN, suppress_prefix_len: None };
+    let rules = ["0.0.0.0/0", "::/0"].into_iter().flat_map(|all| {
+        [Some(PORTS[0]), None].map(|ingress_port| RoutingRule {
+            ingress_port,
+            ..RoutingRule::match_all(all.parse().unwrap(), action)
+        })
+    });
+    routes.set_routing_rules(rules);
+    twins.0.iter_mut().for_each(|node| node.engine.shard_state.set_routes(Arc::new(routes.clone().build())));
+    assert!((0..3).any(|_| twins.exchange(&mut flow, &payload(10)) == [true; 2]));
+
+    let (node, reply) =
+        (&mut twins.0[0], flow.build_frame(1, &PacketOptions { zero_checksum: true, ..payload(10) }));
+    let mut backlog = vec![FrameBuffer::new(PORTS[1], reply); BATCH_MAX];
+    node.engine.process_batch(&mut backlog, &mut ArrayVec::new(), Now(node.now.0 + 1));
+    assert!(node.process_frame(0, &flow.build_frame(0, &payload(10))).1);
 }
 
 /// Fails if a packet passes with the tuple that its direction has on the other side of the node.
