@@ -148,7 +148,7 @@ fn replies_in_the_engine_leave_requests_offloaded_despite_an_ingress_rule() {
     let rules = ["0.0.0.0/0", "::/0"].into_iter().flat_map(|all| {
         [Some(PORTS[0]), None].map(|ingress_port| RoutingRule {
             ingress_port,
-            ..RoutingRule::match_all(all.parse().unwrap(), action)
+            ..RoutingRule::match_all(all.parse().unwrap(), action.clone())
         })
     });
     routes.set_routing_rules(rules);
