@@ -261,7 +261,8 @@ impl VirtualAddressState {
     }
 
     /// Advertises a lifetime of zero for routers that were removed from the configuration, if this node is
-    /// active for their group.
+    /// active for their group. A removed group may be deactivated before the worker learns why, so the lack of an active
+    /// peer suffices then.
     pub(super) fn withdraw_removed_router_adverts(
         &self,
         link: &mut OnLink<'_>,
@@ -274,8 +275,11 @@ impl VirtualAddressState {
             })
         };
         for old_router in before.router_adverts.iter().filter(|router| !is_still_configured(router)) {
-            let is_active = self.active_groups.activation_number(old_router.group, link.clock).is_some();
-            if is_active && link.config.shard_index == 0 {
+            let group: GroupId = old_router.group;
+            let is_responsible: bool = self.active_groups.activation_number(group, link.clock).is_some()
+                || self.configured.addresses.iter().all(|entry| entry.group != group)
+                    && self.active_groups.active_peer(group).is_none();
+            if is_responsible && link.config.shard_index == 0 {
                 self.withdraw_router(link, outbox, old_router, link.clock);
             }
         }

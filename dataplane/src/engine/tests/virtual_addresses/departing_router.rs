@@ -63,3 +63,20 @@ fn only_the_last_router_withdraws_a_shared_value() {
     );
     assert_eq!(withdrawn_by(IN, |node| configure(node, &[(1, IN)])), all);
 }
+
+// The failover thread and the worker learn of a removal in either order. Fails if hosts then keep a dead router.
+#[test]
+fn removed_group_is_withdrawn_once_although_it_was_deactivated_first() {
+    let deactivate_and_remove = |node: &mut VirtualAddressLab| {
+        node.active_groups.deactivate(GroupId(2));
+        node.collect_announcements(10);
+        configure(node, &[(1, OUT)]);
+    };
+    assert_eq!(withdrawn_by(OUT, deactivate_and_remove), [false, true, false]);
+
+    let mut standby = VirtualAddressLab::new();
+    configure(&mut standby, &[(1, OUT), (2, OUT)]);
+    standby.active_groups.set_active_peer(GroupId(2), Some(2));
+    deactivate_and_remove(&mut standby);
+    assert_eq!(standby.collect_announcements(100), []);
+}
