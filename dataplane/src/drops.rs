@@ -217,6 +217,10 @@ drop_reasons! {
     /// The source address opens new sessions faster than its limit allows (`new_per_source`).
     RateLimit = "rate_limit"
         => "Check the host, or raise `new_per_source` or `burst`.",
+    /// The packet exceeds the `bandwidth` or `bandwidth_per_source` of its session's limit.
+    BandwidthLimit = "bandwidth_limit"
+        => "These drops are expected, because they make the sender slow down. See \
+            [Bandwidth limits](../operating/bandwidth.md).",
     /// The destination is under a SYN flood (`syn_flood`), so the SYN was answered with a challenge. A real
     /// client answers the challenge and repeats its SYN.
     SynChallenged = "syn_challenged"

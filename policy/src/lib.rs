@@ -33,6 +33,7 @@ mod credentials;
 pub mod diagnostic;
 mod fields;
 pub mod keys;
+mod limit_warnings;
 pub mod location;
 pub mod lost_update;
 mod nat64_escape;

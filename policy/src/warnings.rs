@@ -1,6 +1,7 @@
 //! Warnings for a valid policy: overlapping timeout entries (F4), rules that never match or have expired, unused objects,
-//! empty limits, mismatches between rules and NAT, and TFTP rules.
+//! mismatches between rules and NAT, and TFTP rules.
 
+use crate::limit_warnings::warn_about_limits;
 use crate::prefix_index::{NestedPrefixMap, address_indexes_within};
 use crate::report::DiagnosticCollector;
 use crate::shadow;
@@ -31,7 +32,7 @@ pub(super) fn warn_and_find_shadowed_rules(
     let shadowed = shadow::find_shadowed_rules(file, matcher, r);
     warn_unused_objects(file, r);
     warn_expired_rules(file, r);
-    warn_empty_limits(file, r);
+    warn_about_limits(file, r);
     warn_rule_nat_mismatches(file, r);
     warn_forwards_to_virtual_services(file, r);
     warn_tftp_without_helper(file, r);
@@ -230,19 +231,6 @@ fn warn_expired_rules(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
             let message =
                 format!("rule `{}` expired at {}", rule.name, timing.format_time(&file.schedules, end));
             r.warn(rule.text_offset, message, format!("remove the rule, or change {key}"));
-        }
-    }
-}
-
-/// Warns about each `[[limit]]` that sets neither a count nor a rate.
-fn warn_empty_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
-    for limit in &file.named_limits {
-        let counts: [u32; 3] =
-            [limit.sessions_per_source, limit.sessions_per_destination, limit.syn_flood_handshakes];
-        if counts == [0; 3] && limit.new_per_source.is_none() {
-            let help: &str =
-                "set `sessions_per_source`, `sessions_per_destination`, `new_per_source` or `syn_flood`";
-            r.warn(limit.text_offset, format!("the limit `{}` limits nothing", limit.name), help.to_string());
         }
     }
 }

@@ -11,6 +11,7 @@ mod common;
 mod ageing;
 mod automation;
 mod balance;
+mod bandwidth_accuracy;
 mod blocks;
 mod capture;
 mod cluster_addresses;
@@ -124,6 +125,7 @@ mod smoke {
 
 mod both_hooks {
     mod asymmetric_routing;
+    pub(crate) mod bandwidth;
     mod nat64;
     mod overlay;
     mod path_mtu;

@@ -9,6 +9,7 @@ use tidegate_lab::lab::{DEFAULT_POLICY, LabMember, Routing, VIRTUAL_GROUP_TOML, 
 use tidegate_lab::sys::{StopFlag, find_binary};
 use tidegate_lab::traffic::connect;
 
+use crate::both_hooks::bandwidth::{Connection, guide_example};
 use crate::both_hooks::translated_offload::{NAT64, PREFIX};
 use crate::common::cluster::{
     apply_policy_with_retry, has_condition, start_cluster, wait_converged, wait_enforced,
@@ -114,6 +115,28 @@ fn examples_in_the_guide_switch_on_time() {
     assert!(node.run_checked(&["events"]).unwrap().contains("contractor is no longer active"));
     let shown = node.json(&["policy", "show"]).unwrap();
     assert_eq!(shown["rules"][0]["timing"]["in_force"], false, "{shown}");
+}
+
+#[lab_test]
+fn running_download_is_slow_during_lessons() {
+    let lab = start_lab("schedslow", |spec| spec.no_fastpath_reason = None);
+    let (node, server) = (lab.member(1), lab.server_v4(7000));
+    let shift_to = |time: &str| time.parse::<Timestamp>().unwrap().duration_since(Timestamp::now());
+    restart_site(&lab, shift_to("2027-03-15T07:50+01:00"));
+    crate::common::tcp::reload_policy(&lab, zones(), &(guide_example(1) + &rule(7000, "permit", "")));
+    let connection = Connection::open(&lab, server, server);
+    let move_to = |time: &str, is_lesson: bool| {
+        shift_clock(node, shift_to(time));
+        wait_until("the rule switches", || {
+            lab.sessions(&["--destination-port", "7000"]).unwrap()[0]["bandwidth_limit"].is_object()
+                == is_lesson
+        });
+    };
+    connection.assert_offloaded(node, "download");
+    move_to("2027-03-15T08:00:01+01:00", true);
+    connection.assert_limited("download", 2);
+    move_to("2027-03-15T13:00:01+01:00", false);
+    connection.assert_offloaded(node, "download");
 }
 
 #[lab_test]

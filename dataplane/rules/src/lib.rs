@@ -15,6 +15,7 @@
 pub mod addr;
 mod aging;
 mod applications;
+mod bandwidth;
 mod bitmaps;
 mod compiled;
 mod decision;
@@ -57,6 +58,7 @@ pub use aging::{
     AgingSettings, CLUSTER_RESERVE_PERCENT_DEFAULT, EARLY_AGEOUT_ENTRIES_MAX, EarlyAgeout, EarlyAgeoutScope,
     SessionLimitSettings,
 };
+pub use bandwidth::{Bandwidth, BitRate};
 pub use compiled::{Flow, NEVER_EXPIRING_SESSIONS_PERCENT_MAX, Policy, compile, contents_hash};
 pub use decision::{PolicyDecision, RuleInfo, ZoneInfo};
 pub use destination_nat::{DestinationNat, PrefixNat, StaticNat};

@@ -1,5 +1,6 @@
 //! Named limits (`[[limit]]`), which zones and rules apply to their sessions.
 
+use crate::Bandwidth;
 use siphasher::sip::SipHasher13;
 use std::sync::Arc;
 
@@ -37,10 +38,25 @@ pub struct NamedLimit {
     /// Number of unfinished TCP handshakes to one address at which SYNs from unverified sources are
     /// challenged.
     pub syn_flood_handshakes: u32,
-    /// If true, flows over the limit are reported but not refused.
+    /// The rates of one source in one zone, on each node.
+    pub bandwidth_per_source: Bandwidth,
+    /// The rates of all sessions together, on each node.
+    pub bandwidth: Bandwidth,
+    /// If true, flows and packets over the limit are reported but not refused.
     pub is_log_only: bool,
     /// Byte offset in the policy text.
     pub text_offset: usize,
+}
+
+impl NamedLimit {
+    pub fn restricts_sessions(&self) -> bool {
+        [self.sessions_per_source, self.sessions_per_destination, self.syn_flood_handshakes] != [0; 3]
+            || self.new_per_source.is_some()
+    }
+
+    pub fn has_bandwidth(&self) -> bool {
+        self.bandwidth_per_source.is_limited() || self.bandwidth.is_limited()
+    }
 }
 
 /// A token bucket that allows `sessions` new sessions every `period_s` seconds. All fields are at least 1.

@@ -69,7 +69,8 @@ pub use inspect::views::{
 };
 pub use io::*;
 pub use limits::{
-    DisplacementObstacle, LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState, SynCookieSecret,
+    BandwidthUsage, DisplacementObstacle, LimitHit, LimitKind, NewFlow, RateLimit, SharedLimitState,
+    SynCookieSecret,
 };
 pub use path::PathRule;
 pub use preview::{FlowPreview, PreviewVerdict, StartedFlow};

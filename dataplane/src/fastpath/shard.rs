@@ -398,6 +398,22 @@ impl FastPathShard {
         }
     }
 
+    /// Writes the state of a direction that the entry leaves to the engine, and that the program therefore only reads.
+    /// Returns false, with nothing written, if the entry forwards the direction or the TCP phase differs: the program
+    /// could combine a new phase with old numbers.
+    pub(crate) fn try_advance(
+        &self,
+        slot: SlotId,
+        direction: Direction,
+        position: &FastPathDirState,
+    ) -> bool {
+        self.entry_for_slot(slot)
+            .filter(|it| it.ports(direction).is_none())
+            .filter(|it| it.direction_state(direction).tcp_phase == position.tcp_phase)
+            .inspect(|it| it.set_direction_state(direction, position))
+            .is_some()
+    }
+
     /// Removes a session from the fast path.
     #[cold]
     pub(crate) fn unoffload(&mut self, slot: SlotId, id: SessionId) {

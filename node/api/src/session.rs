@@ -46,6 +46,9 @@ pub struct SessionDetails {
     /// The uplink that the session keeps. Omitted if the session has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uplink: Option<UplinkDetails>,
+    /// The limit that polices the session's packets. Omitted if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bandwidth_limit: Option<BandwidthLimitDetails>,
     /// The worker whose shard contains the session.
     pub worker: u16,
     /// The node that saw the first packet.
@@ -92,6 +95,23 @@ impl fmt::Display for UplinkDetails {
             (Some(port), None) => f.write_str(port),
             (None, _) => f.write_str("no route"),
         }
+    }
+}
+
+/// A `[[limit]]` with `bandwidth` or `bandwidth_per_source`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct BandwidthLimitDetails {
+    pub name: String,
+    /// The rates, as text for people.
+    pub rates: String,
+    /// True if the excess is only counted.
+    #[serde(rename = "log_only")]
+    pub is_log_only: bool,
+}
+
+impl fmt::Display for BandwidthLimitDetails {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "limit {}{}: {}", self.name, if self.is_log_only { " (log-only)" } else { "" }, self.rates)
     }
 }
 

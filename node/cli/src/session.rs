@@ -53,6 +53,7 @@ pub(super) async fn run_show(
         ("reply", format_direction(&session.reply)),
     ];
     fields.extend(session.uplink.iter().map(|uplink| ("uplink", uplink.to_string())));
+    fields.extend(session.bandwidth_limit.iter().map(|limit| ("bandwidth", limit.to_string())));
     fields.extend(session.forward.tcp.iter().map(|tcp| ("forward TCP", format_tcp_state(tcp))));
     fields.extend(session.reply.tcp.iter().map(|tcp| ("reply TCP", format_tcp_state(tcp))));
     fields.extend([

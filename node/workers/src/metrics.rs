@@ -4,7 +4,7 @@
 use super::NodeWorkers;
 use std::sync::Arc;
 use std::time::Duration;
-use tidegate_dataplane::engine::{EngineCounters, TableSummary};
+use tidegate_dataplane::engine::{BandwidthUsage, EngineCounters, TableSummary};
 use tidegate_dataplane::fastpath::PortTraffic;
 use tidegate_dataplane::fragment::FragmentCounters;
 use tidegate_dataplane::route::PortId;
@@ -26,6 +26,7 @@ pub struct EngineMetrics {
     /// Incomplete datagrams in the fragment cache, and the cache's capacity.
     pub fragment_cache_len_and_capacity: (u32, u32),
     pub fragment_counters: FragmentCounters,
+    pub bandwidth_usage: Vec<BandwidthUsage>,
     /// Packets waiting for their session to be replicated here, and packets waiting for peers'
     /// acknowledgements.
     pub packets_awaiting_session_and_ack: (u32, u32),

@@ -104,6 +104,7 @@ impl PacketPipeline for ReplicatedEngine {
                 engine.forwarder.fragment_cache().capacity(),
             ),
             fragment_counters: *engine.forwarder.fragment_cache().counters(),
+            bandwidth_usage: engine.shard_state.inspector().bandwidth_usage(),
             packets_awaiting_session_and_ack: engine.forwarder.parked_and_held_packet_counts(),
             fastpath_sessions_and_traffic: (
                 engine.shard_state.offloaded_sessions(),

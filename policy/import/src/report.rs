@@ -7,6 +7,10 @@ use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+/// Ends the finding for a policer or shaper. Importing one would be a guess, because its scope and burst differ.
+pub(super) const BANDWIDTH_ADVICE: &str =
+    "To limit a rate, set `bandwidth` or `bandwidth_per_source` in a `[[limit]]`";
+
 /// The effect of an [`ImportFinding`] on traffic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]

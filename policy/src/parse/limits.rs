@@ -2,6 +2,7 @@
 //! rules, and the `critical` key of rules.
 
 use crate::location::quote_for_message;
+use crate::parse::bandwidth::parse_bandwidth;
 use crate::parse::keys::{LIMITS_KEYS, NAMED_LIMIT_KEYS};
 use crate::parse::objects::{IndexByName, name_or_placeholder, open_named_tables};
 use crate::reader::{TomlSection, describe_type, start_offset};
@@ -79,6 +80,8 @@ fn parse_named_limit(
         new_per_source: parse_session_rate(section, r),
         ipv6_prefix_len: section.integer("ipv6_prefix", r).unwrap_or(128) as u8,
         syn_flood_handshakes: parse_session_count(section, "syn_flood", r),
+        bandwidth_per_source: parse_bandwidth(section, "bandwidth_per_source", r),
+        bandwidth: parse_bandwidth(section, "bandwidth", r),
         is_log_only: section.boolean("log_only", r).unwrap_or(false),
         text_offset: section.header_offset,
     }

@@ -5,6 +5,7 @@
 pub(crate) mod aging;
 pub(crate) mod auth;
 pub(crate) mod balance;
+mod bandwidth;
 pub(crate) mod destination_nat;
 pub(crate) mod gateway;
 pub(crate) mod groups;

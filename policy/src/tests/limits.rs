@@ -3,7 +3,7 @@
 use super::diagnostics::{PERMIT_ALL_RULE, TWO_ZONES};
 use super::ranges::assert_range;
 use super::*;
-use tidegate_rules::{LimitId, NamedLimit, PolicyFile, SessionRate};
+use tidegate_rules::{Bandwidth, BitRate, LimitId, NamedLimit, PolicyFile, SessionRate};
 
 fn parse_policy(text: &str) -> PolicyFile {
     let report = check(text, "p");
@@ -36,6 +36,8 @@ fn limits_have_documented_defaults() {
         new_per_source: None,
         ipv6_prefix_len: 128,
         syn_flood_handshakes: 0,
+        bandwidth_per_source: Bandwidth::default(),
+        bandwidth: Bandwidth::default(),
         is_log_only: false,
         text_offset: 0,
     };
@@ -222,4 +224,88 @@ fn rule_limit_replaces_source_zone_limit() {
         ["a", "b"].map(|zone| fixture.policy.reverse_path(fixture.zone(zone))),
         [tidegate_rules::ReversePath::Strict, tidegate_rules::ReversePath::Narrow]
     );
+}
+
+fn upload_toml(value: &str) -> String {
+    limit_toml(&format!("bandwidth = {{ upload = {value} }}"))
+}
+
+#[test]
+fn rates_are_read_as_people_write_them() {
+    for text in [
+        "10Mbit/s",
+        "10 Mbps",
+        "10mbit",
+        "10M",
+        "10 MBit/s",
+        "10Mb/s",
+        "10000kbps",
+        "0.01G",
+        "10000000 bit/s",
+    ] {
+        let limit = parse_policy(&upload_toml(&format!("'{text}'"))).named_limits.remove(0);
+        assert_eq!(limit.bandwidth, Bandwidth([Some(BitRate(10_000_000)), None]), "{text}");
+    }
+    let file = parse_policy(&limit_toml("bandwidth_per_source = { download = '1.5G', upload = '10k' }"));
+    assert_eq!(
+        file.named_limits[0].bandwidth_per_source.to_string(),
+        "upload 10 kbit/s, download 1.5 Gbit/s"
+    );
+}
+
+#[test]
+fn bad_rates_are_refused_with_their_cause() {
+    for (cause, values) in [
+        (
+            "could mean bytes",
+            &["'10MB'", "'10 MB/s'", "'10MBps'", "'10mb'", "'10mb/s'", "'1MiB/s'", "'1 mbytes'"][..],
+        ),
+        (
+            "not a rate",
+            &["10", "'10'", "''", "'fast'", "'1,5G'", "'-1M'", "'1e3k'", "'1.2.3M'", "'10 µbit'", "true"],
+        ),
+        ("out of range", &["'0M'", "'9.9k'", "'101G'", "'99999999999999999999999G'"]),
+    ] {
+        for value in values {
+            let errors = describe(&check(&upload_toml(value), "p").errors);
+            assert!(
+                errors.len() == 1 && errors[0].starts_with("3:24 ") && errors[0].contains(cause),
+                "{errors:?}"
+            );
+        }
+    }
+    for (line, help) in [("bandwidth = '10M'", "{ upload = "), ("bandwidth = { uplaod = '1M' }", "`upload`?")]
+    {
+        let errors = describe(&check(&limit_toml(line), "p").errors);
+        assert!(errors.len() == 1 && errors[0].contains(help), "{errors:?}");
+    }
+}
+
+/// Fails if a cluster with a member of the previous release could accept a key.
+#[test]
+fn bandwidth_needs_the_new_format() {
+    for key in ["bandwidth", "bandwidth_per_source"] {
+        let file = parse_policy(&limit_toml(&format!("{key} = {{}}")));
+        assert_eq!(
+            file.key_requiring_newest_format.unwrap().min_cluster_format,
+            crate::keys::NEW_KEYS_FORMAT
+        );
+    }
+}
+
+#[test]
+fn lifting_a_zone_limit_draws_a_warning_only_with_bandwidth() {
+    let (count, rate) = ("sessions_per_source = 5", "bandwidth = { upload = '1M' }");
+    for (of_zone, of_rule, lifted) in [
+        (count, rate, Some("`sessions_per_source`")),
+        (rate, count, Some("`bandwidth`")),
+        (count, &format!("{count}\n{rate}"), None),
+        (count, "syn_flood = 5", None),
+    ] {
+        let zones = TWO_ZONES.replace("[[zone]]\n", "[[zone]]\nlimit = 'public'\n");
+        let rule = format!("{PERMIT_ALL_RULE}limit = 'own'\n[[limit]]\nname = 'own'\n{of_rule}\n");
+        let warnings = describe(&check(&format!("{}{zones}{rule}", limit_toml(of_zone)), "p").warnings);
+        assert_eq!(warnings.len(), usize::from(lifted.is_some()), "{warnings:?}");
+        assert!(lifted.is_none_or(|key| warnings[0].contains(key)), "{warnings:?}");
+    }
 }

@@ -83,6 +83,9 @@ impl Forwarder {
         if !state.sessions.translation(slot).can_forward_error(&ctx.packet, egress.mtu) {
             return Verdict::Drop(DropReason::TooBig);
         }
+        if !state.tracker().police_packet(slot, error_dir, ctx) {
+            return Verdict::Drop(DropReason::BandwidthLimit);
+        }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);
         let verdict = self.transmitter().forward_packet(
             state,

@@ -203,10 +203,15 @@ impl Forwarder {
                 self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
                 let leaves: PortSet =
                     self.peer_ports.leaves_in_place_of_owner(state, slot, &ctx.tuple, route);
-                return if leaves.is_empty() { Err(DropReason::MulticastOtherNode) } else { Ok(leaves) };
+                return match leaves.is_empty() {
+                    true => Err(DropReason::MulticastOtherNode),
+                    false if state.tracker().police_packet(slot, Direction::Original, ctx) => Ok(leaves),
+                    false => Err(DropReason::BandwidthLimit),
+                };
             } else if let Some(leaves) = self.refresh_multicast_leaves(state, slot, ctx, route) {
                 state.tracker().track_packet(slot, Direction::Original, ctx, now);
-                return Ok(leaves);
+                let is_within: bool = state.tracker().police_counted_packet(slot, Direction::Original, ctx);
+                return if is_within { Ok(leaves) } else { Err(DropReason::BandwidthLimit) };
             }
         }
         self.create_multicast_template(state, frame, ctx, route, now)
@@ -320,7 +325,8 @@ impl Forwarder {
         self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
         state.tracker().track_packet(slot, Direction::Original, ctx, now);
         state.report_session_created(slot, Some((ctx.ingress_port, frame.data())));
-        Ok(ports)
+        let is_within: bool = state.tracker().police_counted_packet(slot, Direction::Original, ctx);
+        if is_within { Ok(ports) } else { Err(DropReason::BandwidthLimit) }
     }
 
     /// Returns true if this node should create the template because the designated node has not done so in

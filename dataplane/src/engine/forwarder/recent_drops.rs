@@ -89,6 +89,10 @@ impl RecentDrops {
         reason: DropReason,
         now: Now,
     ) -> Option<PolicyDenial> {
+        // A working limit is no failure, and would displace the real ones.
+        if reason == DropReason::BandwidthLimit {
+            return None;
+        }
         // A multicast packet can save a decision with `set_pending_policy_denial` but never reaches `record`, so check that
         // the saved decision belongs to this packet.
         let denial = self

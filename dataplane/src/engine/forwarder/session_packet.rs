@@ -97,6 +97,10 @@ impl Forwarder {
             TrackResult::Refused(reason) => return Verdict::Drop(reason),
         }
         state.reporter().report_state_change(slot, previous_state);
+        if !state.tracker().police_counted_packet(slot, direction, ctx) {
+            state.ending().end_if_closed(slot);
+            return Verdict::Drop(DropReason::BandwidthLimit);
+        }
 
         // Forward the packet, and leave the next ones to the fast path if possible.
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);

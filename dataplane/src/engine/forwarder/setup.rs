@@ -290,6 +290,9 @@ impl Forwarder {
         {
             return verdict;
         }
+        if !state.tracker().police_counted_packet(slot, Direction::Original, ctx) {
+            return Verdict::Drop(DropReason::BandwidthLimit);
+        }
         let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
         self.transmitter().forward_packet(
             state,

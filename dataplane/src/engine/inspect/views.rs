@@ -4,6 +4,7 @@
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::ShardState;
 use crate::engine::inspect::filter::{ChildSessionFilter, SessionFilter};
+use crate::engine::limits::BandwidthUsage;
 use crate::engine::path::UPLINK_LOST;
 use crate::engine::state::borrowers::Inspector;
 use crate::engine::state::multicast::is_multicast_session;
@@ -15,6 +16,7 @@ use crate::session::uplink::{SessionUplink, UplinkTag};
 use crate::session::{Direction, EndReason, State};
 use crate::table::{HotLine, SlotId};
 use crate::time::Now;
+use tidegate_rules::LimitId;
 use tidegate_rules::timeouts::TimeoutClass;
 
 /// One direction of a session, for display.
@@ -78,6 +80,8 @@ pub struct SessionSnapshot {
     pub uplink_direction: Option<Direction>,
     /// True if the session is translated and its uplink no longer has a route.
     pub is_uplink_lost: bool,
+    /// The session's limit, if that has a bandwidth.
+    pub bandwidth_limit: Option<LimitId>,
 }
 
 /// The fields of a [`SessionSnapshot`] that need no route lookup, and suffice to rank a session or to print its
@@ -216,6 +220,11 @@ impl Inspector<'_> {
             is_unreserved_capacity_full: self.sessions.len() - self.limits.handshakes().len()
                 >= self.sessions.unreserved_slots(),
         }
+    }
+
+    /// Returns this shard's traffic for each limit that has a bandwidth.
+    pub fn bandwidth_usage(&self) -> Vec<BandwidthUsage> {
+        self.limits.bandwidth_usage().cloned().collect()
     }
 
     /// Adds to `counts` the matching sessions in up to `scan_max` slots from `cursor`. Returns the next
@@ -366,6 +375,7 @@ impl Inspector<'_> {
             multicast_egress: self.evaluator().current_leaf_ports(slot),
             uplink_direction: lost_direction.or(pinned_direction),
             is_uplink_lost: lost_direction.is_some(),
+            bandwidth_limit: self.limits.bandwidth_limit(&cold),
         }
     }
 

@@ -24,7 +24,7 @@ const SESSION_FLAGS: u8 = !(count_flag::NAT_PORT | count_flag::NAT_PORT_IN_OWN_B
 /// The properties of a named limit that determine which counters a session increments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LimitKeys {
-    id: LimitId,
+    pub(super) id: LimitId,
     ipv6_prefix_len: u8,
     counts_sources: bool,
     counts_destinations: bool,
@@ -56,7 +56,7 @@ pub(super) struct CountedLimits {
     entries: Vec<(LimitKeys, u32)>,
     /// The entry number plus one for each limit of the active policy. The value is 0, and the limit counts
     /// nothing, if all 255 entries were in use when the policy was activated.
-    entry_plus_1_by_limit: Vec<u8>,
+    pub(super) entry_plus_1_by_limit: Vec<u8>,
 }
 
 impl CountedLimits {

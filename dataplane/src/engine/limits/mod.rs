@@ -11,6 +11,7 @@
 //! | `counting` | Adding sessions to the counts and removing them |
 //! | `fair_share` | The default protection against hosts that fill the table |
 //! | `configured` | Session counts and rates that the policy limits |
+//! | `bandwidth` | The policers of the named limits |
 //! | `syn_flood` | Cookies and verified sources for the SYN challenge |
 //! | `handshakes` | The queue of unfinished TCP handshakes |
 //! | `unanswered` | The room that floods and large sources have under `displace_idle` |
@@ -18,9 +19,11 @@
 //! | `rate_limit` | The token bucket for what the engine itself sends |
 //! | `hit` | The description of a limit that was reached |
 //! | `recent_resets` | The hosts that were reset at an edge |
-//! | `shared`, `sketch`, `deadlines` | The tables that all shards of a node share |
+//! | `shared`, `sketch`, `deadlines`, `byte_buckets` | The tables that all shards of a node share |
 
 mod admission;
+mod bandwidth;
+mod byte_buckets;
 mod candidates;
 mod configured;
 mod counting;
@@ -36,6 +39,8 @@ mod syn_flood;
 mod unanswered;
 
 pub(in crate::engine) use admission::AdmissionState;
+pub use bandwidth::BandwidthUsage;
+pub(in crate::engine) use bandwidth::{DatagramPart, PacketClass, PolicedPacket};
 pub(in crate::engine) use candidates::{
     CandidateSearches, PortRange, Shortage, UnusedSessions, is_idle_candidate,
 };
@@ -51,6 +56,7 @@ pub(in crate::engine) use unanswered::{SourceExcess, flood_threshold};
 
 use crate::engine::EngineConfig;
 use crate::table::TableError;
+use bandwidth::Policers;
 use counting::CountedLimits;
 use fair_share::FairShareState;
 use handshakes::HandshakeQueue;
@@ -66,6 +72,7 @@ pub(in crate::engine) struct Limits {
     /// True if the policy sets `aging.displace_idle`, which needs the counts of fair share.
     has_displace_idle: bool,
     counted_limits: CountedLimits,
+    policers: Policers,
     fair_share: FairShareState,
     handshakes: HandshakeQueue,
     unanswered_datagram_flows: u32,
@@ -79,6 +86,7 @@ impl Limits {
             sessions_per_source: 0,
             has_displace_idle: false,
             counted_limits: CountedLimits::default(),
+            policers: Policers::default(),
             fair_share: FairShareState::default(),
             handshakes: HandshakeQueue::new(config.slot_count(), config.hash_key[0])?,
             unanswered_datagram_flows: 0,
@@ -98,6 +106,7 @@ impl Limits {
         self.sessions_per_source = policy.limits().sessions_per_source;
         self.has_displace_idle = policy.aging().displace_idle.is_some();
         self.counted_limits.set_limits(policy.named_limits());
+        self.policers.set_limits(policy.named_limits(), &self.counted_limits.entry_plus_1_by_limit);
     }
 
     #[inline]

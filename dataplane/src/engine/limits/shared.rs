@@ -1,5 +1,6 @@
 //! The limit state that all shards of a node share, because a host's flows are spread across them.
 
+use super::byte_buckets::ByteBuckets;
 use super::deadlines::DeadlineMap;
 use super::sketch::{CountSketch, KeyHash};
 use crate::addr::Addr;
@@ -30,6 +31,7 @@ pub struct SharedLimitState {
     pub(super) limit_counts: CountSketch,
     /// For each source with a rate limit, the time at which its token bucket is full again.
     pub(super) rate_buckets: DeadlineMap,
+    pub(super) byte_buckets: ByteBuckets,
     /// For each source that has answered a SYN challenge, the time until which it is trusted.
     pub(super) verified_sources: DeadlineMap,
     /// For each host that was reset at an edge, the time until which its segments are answered.
@@ -49,6 +51,7 @@ impl SharedLimitState {
             share_counts,
             limit_counts: CountSketch::default(),
             rate_buckets: DeadlineMap::default(),
+            byte_buckets: ByteBuckets::default(),
             verified_sources: DeadlineMap::default(),
             recent_resets: DeadlineMap::default(),
         }
@@ -62,6 +65,9 @@ impl SharedLimitState {
         }
         if limits.iter().any(|limit| limit.new_per_source.is_some()) {
             self.rate_buckets.allocate();
+        }
+        if limits.iter().any(NamedLimit::has_bandwidth) {
+            self.byte_buckets.allocate();
         }
         if policy.has_syn_flood_limit() {
             self.verified_sources.allocate();

@@ -219,7 +219,7 @@ borrower! {
     pub(in crate::engine) struct Offloader {
         writes { sessions: Sessions }
         reads {
-            nat: NatState, alg: AlgState, replication: Replication, routing: Routing,
+            limits: Limits, nat: NatState, alg: AlgState, replication: Replication, routing: Routing,
             admission_state: AdmissionState, policy: Option<Arc<Policy>>, activation: Activation,
             routes: RouteSnapshot, cluster_view: Option<Arc<ClusterLivenessView>>, config: EngineConfig,
         }

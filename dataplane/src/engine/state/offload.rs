@@ -4,6 +4,7 @@
 use crate::addr::{Tuple, proto};
 use crate::engine::hot_flag;
 use crate::engine::state::borrowers::Offloader;
+use crate::engine::state::track::policing::limit_direction;
 use crate::fastpath::{FastPathDirState, OffloadParams, OffloadedPath};
 use crate::route::{Egress, EgressId, PortId, PortInfo, RouteResolution};
 use crate::session::record::{cold_flag, local_flag};
@@ -26,6 +27,9 @@ impl Offloader<'_> {
         gap_ms: u32,
     ) {
         let state: State = State::from_u8(self.sessions.hot(slot).connection_state);
+        if self.is_policed(slot, direction) {
+            return self.update_entry_after_policed_packet(slot, direction, state);
+        }
         if self.sessions.fastpath_shard().forwards_from(slot, direction, ingress_port) && !state.is_closing()
         {
             return self
@@ -47,6 +51,26 @@ impl Offloader<'_> {
         }
         let positions: [FastPathDirState; 2] = self.fastpath_positions(slot);
         self.sessions.fastpath_mut().offload_session(slot, &tuples, positions, &params);
+    }
+
+    #[inline]
+    fn is_policed(&self, slot: SlotId, direction: Direction) -> bool {
+        self.limits.has_policers()
+            && self
+                .limits
+                .has_rate(self.sessions.cold_lines(slot), limit_direction(self.alg, slot, direction))
+    }
+
+    /// Keeps the other direction on the fast path, which checks its segments against this one's progress.
+    #[inline(never)]
+    fn update_entry_after_policed_packet(&mut self, slot: SlotId, direction: Direction, state: State) {
+        if !self.sessions.fastpath_shard().is_offloaded(slot) {
+            return;
+        }
+        let position: FastPathDirState = self.sessions.fastpath_dir_state(slot, direction);
+        if state.is_closing() || !self.sessions.fastpath_shard().try_advance(slot, direction, &position) {
+            self.sessions.unoffload(slot);
+        }
     }
 
     fn fastpath_positions(&self, slot: SlotId) -> [FastPathDirState; 2] {
@@ -99,7 +123,8 @@ impl Offloader<'_> {
                 [0; 2]
             },
             paths: Direction::BOTH.map(|it| {
-                (it == direction || !is_opposite_excluded).then(|| self.offloaded_path(slot, it))?
+                (it == direction || !is_opposite_excluded && !self.is_policed(slot, it))
+                    .then(|| self.offloaded_path(slot, it))?
             }),
             idle_timeout_ms: match state {
                 State::SynReceived => expiry.fastpath_handshake_timeout_ms(hot.timeout_class),

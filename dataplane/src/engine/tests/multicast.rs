@@ -437,3 +437,12 @@ fn j13_one_peer_serves_what_the_owner_cannot() {
         assert_eq!(served, expected, "{down:?} down, port {dport}");
     }
 }
+
+#[test]
+fn stream_is_policed_once_for_all_leaves() {
+    let zone = MULTICAST_POLICY.replacen("name = \"outside\"", "name = \"outside\"\nlimit = 'slow'", 1);
+    let mut lab =
+        multicast_lab(&format!("{zone}[[limit]]\nname = 'slow'\nbandwidth = {{ upload = '8M' }}\n"));
+    let verdicts = (0..500).map(|_| lab.verdict(OUT, group_datagram(5000, 972)));
+    assert_eq!(verdicts.filter(|it| *it != Verdict::Drop(DropReason::BandwidthLimit)).count(), 2 + 250);
+}

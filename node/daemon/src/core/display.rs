@@ -6,14 +6,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tidegate_api::session_row::SessionRow;
-use tidegate_api::{DirectionDetails, DirectionTcpState, MulticastLeaf, SessionDetails, UplinkDetails};
+use tidegate_api::{
+    BandwidthLimitDetails, DirectionDetails, DirectionTcpState, MulticastLeaf, SessionDetails, UplinkDetails,
+};
 use tidegate_dataplane::addr::{Tuple, is_icmp_query_port, proto};
 use tidegate_dataplane::engine::{SessionDirectionSnapshot, SessionOverview, SessionSnapshot};
 use tidegate_dataplane::names::{AppId, NameRegistry};
 use tidegate_dataplane::route::{PortId, PortSet, TUNNEL_PORT};
 use tidegate_dataplane::session::owner::{ClusterLivenessView, NodeIncarnation};
 use tidegate_rules::timeouts::TimeoutSource;
-use tidegate_rules::{Policy, ProtocolSet};
+use tidegate_rules::{NamedLimit, Policy, ProtocolSet};
 use tidegate_sync::cluster::{ClusterState, NodeId};
 
 /// IP protocols that are shown by name.
@@ -62,6 +64,19 @@ pub(crate) struct NameResolver {
     pub replicated_protocols: Option<ProtocolSet>,
 }
 
+pub(crate) fn bandwidth_limit_details(limit: &NamedLimit) -> BandwidthLimitDetails {
+    let rates: Vec<String> = [(limit.bandwidth_per_source, "per source"), (limit.bandwidth, "in total")]
+        .into_iter()
+        .filter(|(bandwidth, _)| bandwidth.is_limited())
+        .map(|(bandwidth, scope)| format!("{bandwidth} {scope}"))
+        .collect();
+    BandwidthLimitDetails {
+        name: limit.name.to_string(),
+        rates: rates.join("; "),
+        is_log_only: limit.is_log_only,
+    }
+}
+
 impl NameResolver {
     /// Converts a session for display. `wall_time` is the current wall-clock time.
     pub(crate) fn session_details(
@@ -94,6 +109,14 @@ impl NameResolver {
             forward: self.direction_details(forward, reply),
             reply: self.direction_details(reply, forward),
             uplink: self.uplink_details(session),
+            bandwidth_limit: session.bandwidth_limit.and_then(|id| {
+                self.policy
+                    .as_ref()?
+                    .named_limits()
+                    .iter()
+                    .find(|it| it.id == id)
+                    .map(bandwidth_limit_details)
+            }),
             worker,
             origin_node: self.node_name(session.id.origin_node).into_owned(),
             owner_node: self.owner_name(session.owner).into_owned(),

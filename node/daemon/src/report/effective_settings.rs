@@ -123,7 +123,7 @@ fn format_limit(limit: u32, unit: &str) -> String {
     if limit == 0 { "0 (no limit)".to_owned() } else { format!("{limit}{unit}") }
 }
 
-fn named_limit_settings(limit: &NamedLimit) -> [(&'static str, String); 7] {
+fn named_limit_settings(limit: &NamedLimit) -> [(&'static str, String); 9] {
     let NamedLimit {
         name: _,
         id: _,
@@ -132,6 +132,8 @@ fn named_limit_settings(limit: &NamedLimit) -> [(&'static str, String); 7] {
         new_per_source,
         ipv6_prefix_len,
         syn_flood_handshakes,
+        bandwidth_per_source,
+        bandwidth,
         is_log_only,
         text_offset: _,
     } = *limit;
@@ -148,6 +150,8 @@ fn named_limit_settings(limit: &NamedLimit) -> [(&'static str, String); 7] {
         ("burst", burst),
         ("ipv6_prefix", ipv6_prefix_len.to_string()),
         ("syn_flood", format_limit(syn_flood_handshakes, "")),
+        ("bandwidth_per_source", bandwidth_per_source.to_string()),
+        ("bandwidth", bandwidth.to_string()),
         ("log_only", is_log_only.to_string()),
     ]
 }

@@ -119,6 +119,9 @@ metrics_by_topic! {
         express_index_full_sessions_total(worker);
         /// Packets dropped, by drop reason.
         dropped_packets_total(reason);
+        /// IP bytes that a bandwidth limit has measured, for `upload` and `download`. The result is `within`,
+        /// `dropped`, or `logged` for the excess that `log_only` has forwarded.
+        bandwidth_limit_bytes_total(limit, direction, result);
         /// TCP segments that were forwarded but ignored by TCP state tracking, such as a SYN on an
         /// established connection.
         tcp_ignored_segments_total(worker);

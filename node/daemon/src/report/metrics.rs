@@ -17,6 +17,7 @@ use tidegate_api::PortList;
 use tidegate_dataplane::drops::DropCounters;
 use tidegate_dataplane::engine::AlgRefusal;
 use tidegate_dataplane::session::EndReason;
+use tidegate_rules::Bandwidth;
 use tidegate_sync::ageing::occupancy::SessionTableOccupancy;
 use tidegate_sync::groups::SharingState;
 use tidegate_workers::dataplane::DataplaneMetrics;
@@ -468,6 +469,24 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
     }
     for (reason, packets) in drops.iter() {
         set_metric("dropped_packets_total", &[("reason", reason.name())], packets as f64);
+    }
+    set_bandwidth_metrics(snapshot);
+}
+
+fn set_bandwidth_metrics(snapshot: &MetricsSnapshot) {
+    let mut sums: BTreeMap<[&str; 3], u64> = BTreeMap::new();
+    for usage in snapshot.engine_metrics_by_worker().flat_map(|(_, it)| &it.bandwidth_usage) {
+        for (result, bytes) in
+            [("within", usage.within), ("dropped", usage.dropped), ("logged", usage.logged)]
+        {
+            for (direction, bytes) in Bandwidth::DIRECTIONS.into_iter().zip(bytes) {
+                *sums.entry([&usage.limit_name, direction, result]).or_default() += bytes;
+            }
+        }
+    }
+    for ([limit, direction, result], bytes) in sums {
+        let labels = [("limit", limit), ("direction", direction), ("result", result)];
+        set_metric("bandwidth_limit_bytes_total", &labels, bytes as f64);
     }
 }
 

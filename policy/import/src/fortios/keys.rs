@@ -4,6 +4,7 @@
 //! Each list is separated by whitespace. `key=value` matches only that value, and `prefix*` matches all keys
 //! with that prefix.
 
+use super::super::report::BANDWIDTH_ADVICE;
 use super::UnsupportedConstruct;
 use super::tables::ConfigEntry;
 use std::collections::BTreeSet;
@@ -12,6 +13,17 @@ use std::sync::OnceLock;
 /// Descriptive and management keys, which are valid in any entry and do not affect traffic.
 const DESCRIPTIVE_KEYS: &str = "uuid comment comments description color visibility tagging tags label global-label \
     fabric-object category id";
+
+/// The keys that apply a shaper.
+const SHAPER_KEYS: [&str; 7] = [
+    "traffic-shaper",
+    "traffic-shaper-reverse",
+    "max-bandwidth",
+    "inbandwidth",
+    "outbandwidth",
+    "egress-shaping-profile",
+    "ingress-shaping-profile",
+];
 
 /// The recognized settings of one type of entry.
 #[derive(Debug)]
@@ -196,13 +208,15 @@ impl KeySchema {
                 continue;
             }
             let label = if key == "type" { format!("type {value}") } else { key.to_owned() };
+            let advice: String =
+                if SHAPER_KEYS.contains(&key) { format!(". {BANDWIDTH_ADVICE}") } else { String::new() };
             match ignored.contains(key, value) {
                 true => unsupported.ignored_settings.push(UnsupportedConstruct::new(
                     setting.line,
-                    format!("`set {label}` in {entry_description} is not supported and is ignored"),
+                    format!("`set {label}` in {entry_description} is not supported and is ignored{advice}"),
                 )),
                 false => {
-                    let reason = format!("`set {label}` in {entry_description} is not supported");
+                    let reason = format!("`set {label}` in {entry_description} is not supported{advice}");
                     unsupported
                         .unsupported_match_conditions
                         .push(UnsupportedConstruct::new(setting.line, reason));

@@ -1,11 +1,13 @@
 //! Classifies the tables that the import does not convert, and reports those that affect traffic.
 
-use super::super::report::{ImportReport, TrafficEffect};
+use super::super::report::{BANDWIDTH_ADVICE, ImportReport, TrafficEffect};
 use super::keys::UnsupportedSettings;
 use super::output::ImportOutput;
 use super::tables::{ConfigEntry, ConfigTable, Vdom};
 use super::{UnsupportedConstruct, system_keys};
 use std::collections::BTreeSet;
+
+const TRAFFIC_SHAPING: &str = "traffic shaping";
 
 /// Path prefixes of the features that are not imported and close nothing, each with its description.
 const UNSUPPORTED_TABLES: [(&str, &str); 25] = [
@@ -22,7 +24,7 @@ const UNSUPPORTED_TABLES: [(&str, &str); 25] = [
     ("firewall policy64", "NAT64"),
     ("firewall proxy-policy", "proxy policies"),
     ("firewall security-policy", "NGFW security policies"),
-    ("firewall shaping-policy", "traffic shaping"),
+    ("firewall shaping-policy", TRAFFIC_SHAPING),
     ("firewall vip4", "NAT46"),
     ("firewall vip6", "IPv6 NAT"),
     ("router policy", "policy routes"),
@@ -139,6 +141,9 @@ pub(super) fn unknown_firewall_tables(vdom: Vdom<'_>) -> Vec<UnsupportedConstruc
 pub(super) fn report_unsupported_tables_and_settings(vdom: Vdom<'_>, out: &mut ImportOutput<'_>) {
     for (path, line, effect) in active_tables(vdom) {
         let message: String = match effect {
+            TableEffect::MissingFeature(TRAFFIC_SHAPING) => {
+                format!("{path} ({TRAFFIC_SHAPING}) is not imported. {BANDWIDTH_ADVICE}")
+            }
             TableEffect::MissingFeature(description) => format!("{path} ({description}) is not imported"),
             TableEffect::Unknown => format!("{path} is not imported. Check whether it restricts traffic"),
             TableEffect::Harmless | TableEffect::UnknownFilter => continue,

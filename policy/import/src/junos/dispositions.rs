@@ -10,6 +10,8 @@ pub(super) enum StatementDisposition {
     Harmless(&'static str),
     /// The statement affects traffic and is not imported. Contains the message to report.
     NotImported(&'static str),
+    /// Like `NotImported`, for a policer or shaper.
+    LimitsBandwidth(&'static str),
     /// The statement may deny traffic and is not imported, so that traffic is denied. Contains the name of the
     /// deny rules, and a description of the statement.
     MayDeny(&'static str, &'static str),
@@ -33,8 +35,8 @@ pub(super) enum StatementDisposition {
 pub(super) type DispositionTable = &'static [(&'static str, StatementDisposition)];
 
 use StatementDisposition::{
-    Block, Definitions, Filter, HandledElsewhere, Harmless, Interfaces, MayDeny, Named, NotImported, Units,
-    Zones,
+    Block, Definitions, Filter, HandledElsewhere, Harmless, Interfaces, LimitsBandwidth, MayDeny, Named,
+    NotImported, Units, Zones,
 };
 
 pub(super) const NO_EFFECT_ON_PERMITTED_TRAFFIC: StatementDisposition =
@@ -51,7 +53,7 @@ const USED_BY_REFERENCE: StatementDisposition =
     Harmless("the statement affects traffic only where a policy, zone or interface refers to it");
 const ROUTING: StatementDisposition = Harmless("routing is configured on each node, not in the policy");
 const INTERFACE_POLICER: StatementDisposition =
-    NotImported("interface policers (rate limits) are not imported");
+    LimitsBandwidth("interface policers (rate limits) are not imported");
 const NAT_PORT_RANGE: StatementDisposition = NotImported(
     "source NAT: port ranges and port blocks are not imported; a flow may be translated to any port",
 );
@@ -71,7 +73,10 @@ pub(super) static TOP_LEVEL: DispositionTable = &[
         "version chassis virtual-chassis multi-chassis poe wlan smtp event-options accounting-options",
         NO_EFFECT_ON_PERMITTED_TRAFFIC,
     ),
-    ("class-of-service", NotImported("`class-of-service` (marking, queueing and shaping) is not imported")),
+    (
+        "class-of-service",
+        LimitsBandwidth("`class-of-service` (marking, queueing and shaping) is not imported"),
+    ),
     (
         "switch-options ethernet-switching-options",
         NotImported("switching options, such as port security, are not imported: Tidegate is not a switch"),

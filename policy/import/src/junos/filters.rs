@@ -57,6 +57,13 @@ pub(super) fn classify<'a>(
     action.map_or(FilterEffect::Accepts, FilterEffect::AcceptsWithAction)
 }
 
+/// Returns true if one of the filters that the statement applies has a policer.
+pub(super) fn has_policer(tree: &ConfigTree<'_>, root: StatementId, direction: StatementId) -> bool {
+    tree.statements_at(direction, &[])
+        .filter_map(|name| find_definition(tree, root, direction, tree.word(name)))
+        .any(|filter| tree.contains_any_word(filter, &["policer", "three-color-policer"]))
+}
+
 /// Returns the definition of a filter in the family of the statement that applies it.
 pub(super) fn find_definition(
     tree: &ConfigTree<'_>,

@@ -2,11 +2,11 @@
 //!
 //! A statement that is not listed there becomes a [`Restriction`], so that none is silently ignored.
 
-use super::super::report::{ImportReport, TrafficEffect};
+use super::super::report::{BANDWIDTH_ADVICE, ImportReport, TrafficEffect};
 use super::discard_filters::DiscardFilter;
 use super::dispositions::StatementDisposition::{
-    self, Block, Definitions, Filter, HandledElsewhere, Harmless, Interfaces, MayDeny, Named, NotImported,
-    Units, Zones,
+    self, Block, Definitions, Filter, HandledElsewhere, Harmless, Interfaces, LimitsBandwidth, MayDeny,
+    Named, NotImported, Units, Zones,
 };
 use super::dispositions::{
     DispositionTable, INTERFACE_DISPOSITIONS, NO_EFFECT_ON_PERMITTED_TRAFFIC, PER_NODE_SETTING, TOP_LEVEL,
@@ -121,6 +121,9 @@ impl StatementAuditor<'_, '_, '_> {
             Harmless(reason) => self.skip(id, reason),
             NotImported(_) if self.converted_statements.contains(&id) => self.skip(id, ""),
             NotImported(message) => self.report_not_imported(id, message),
+            LimitsBandwidth(message) => {
+                self.report_not_imported(id, &format!("{message}. {BANDWIDTH_ADVICE}"))
+            }
             MayDeny(rule_name, description) => self.restrict(id, rule_name, description, None, scope),
             Filter => tree.statements_at(id, &[]).for_each(|direction| self.audit_filter(direction, scope)),
             Definitions(inner) => self.audit_statement(id, *inner, &Scope::Zones(BTreeSet::new())),
@@ -157,7 +160,13 @@ impl StatementAuditor<'_, '_, '_> {
     /// Audits a statement such as `input NAME` under `filter`.
     fn audit_filter(&mut self, direction: StatementId, scope: &Scope<'_>) {
         let tree: &ConfigTree<'_> = self.tree;
+        if filters::has_policer(tree, self.root, direction) {
+            let message: String =
+                format!("the policer of a firewall filter is not imported. {BANDWIDTH_ADVICE}");
+            self.report_not_imported(direction, &message);
+        }
         match filters::classify(tree, self.root, direction) {
+            FilterEffect::AcceptsWithAction("policer") => {}
             FilterEffect::Accepts => self.skip(direction, "the filter accepts all traffic"),
             FilterEffect::AcceptsWithAction(action) => self.report_not_imported(
                 direction,

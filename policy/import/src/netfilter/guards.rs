@@ -4,7 +4,7 @@
 //! that guard violated, and comparing the decisions with those for ordinary traffic.
 
 use super::super::draft::DraftPolicy;
-use super::super::report::{ImportReport, TrafficEffect};
+use super::super::report::{BANDWIDTH_ADVICE, ImportReport, TrafficEffect};
 use super::decisions::{
     FlowDecision, Verdict, are_equivalent, flows_selected_in_both, intersect_accepted_flows,
 };
@@ -157,6 +157,11 @@ impl<'r> GuardConverter<'r> {
             _ if context.path != FlowPath::Transit => {
                 self.report_missing(guard, "Tidegate cannot apply it to traffic to the node itself", report)
             }
+            Guard::Bandwidth(_) => self.report_missing(
+                guard,
+                &format!("it does not convert policers. {BANDWIDTH_ADVICE}"),
+                report,
+            ),
             _ if effect.is_uncertain => self.report_missing(guard, UNCERTAIN_EFFECT_CAUSE, report),
             Guard::ReversePath => self.convert_reverse_path(guard, &effect, baseline, context, report)?,
             _ => self.convert_limit(guard, &effect, context.budget, report)?,
@@ -178,7 +183,7 @@ impl<'r> GuardConverter<'r> {
             LimitValues::from_guard(&guard.guard, first).filter(|_| !first.is_empty() && !is_packet_rate);
         let Some((values, mut differences)) = converted else {
             let cause: &str =
-                "it applies to packets of established connections, and a `[[limit]]` only to new ones";
+                "it applies to packets of established connections, and `new_per_source` only to new ones";
             self.report_missing(guard, cause, report);
             return Ok(());
         };
@@ -276,7 +281,7 @@ fn describe_guard(guard: &Guard) -> &str {
         Guard::SessionsPerDestination { .. } => "the connection limit per destination",
         Guard::RatePerSource { .. } => "the rate limit per source",
         Guard::ReversePath => "the reverse-path check",
-        Guard::Other(description) => description,
+        Guard::Bandwidth(description) | Guard::Other(description) => description,
     }
 }
 

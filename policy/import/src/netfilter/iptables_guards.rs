@@ -155,6 +155,9 @@ fn parse_hashlimit(hashlimit: &Extension<'_>, family: IpFamily) -> Result<MatchC
             let burst: u32 = hashlimit.number("--hashlimit-burst")?.unwrap_or(DEFAULT_HASHLIMIT_BURST);
             MatchCondition::violates(Guard::RatePerSource { count, period_s, burst, prefix_len })
         }
+        None if rate.to_ascii_lowercase().contains("b/") => MatchCondition::violates(Guard::Bandwidth(
+            format!("the bandwidth limit of {rate} (`-m hashlimit`)"),
+        )),
         _ => MatchCondition::violates_other(&format!("the rate limit of {rate} (`-m hashlimit`)")),
     };
     Ok(violation.negated_if(matches_below))

@@ -46,7 +46,7 @@ impl LimitValues {
                 values.set_rate(count, period_s, burst, &mut differences);
                 values.set_source_prefix(prefix_len, flows, &mut differences);
             }
-            Guard::ReversePath | Guard::Other(_) => return None,
+            Guard::ReversePath | Guard::Bandwidth(_) | Guard::Other(_) => return None,
         }
         Some((values, differences))
     }

@@ -67,7 +67,7 @@ fn rate_guard(body: &Value, scope: LimitScope) -> Option<Guard> {
     let burst: u32 = parse_u32(&body["burst"]).filter(|burst| *burst > 0).unwrap_or(DEFAULT_BURST);
     Some(match scope {
         _ if !has_only_flags(&body["rate_unit"], &["packets"]) => {
-            Guard::Other("the bandwidth limit".to_owned())
+            Guard::Bandwidth("the bandwidth limit".to_owned())
         }
         LimitScope::Source(prefix_len) => Guard::RatePerSource { count, period_s, burst, prefix_len },
         _ => guard_without_equivalent("rate limit", scope),

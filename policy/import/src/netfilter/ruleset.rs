@@ -254,6 +254,8 @@ pub(super) enum Guard {
     RatePerSource { count: u32, period_s: u32, burst: u32, prefix_len: Option<u8> },
     /// The route back to the source must use the ingress interface.
     ReversePath,
+    /// A limit of bytes per second. The text is a noun phrase.
+    Bandwidth(String),
     /// A check without an equivalent. The text is a noun phrase, such as "the rate limit for all sources together".
     Other(String),
 }

@@ -310,3 +310,20 @@ fn awkward_names_and_values_give_a_valid_policy() {
     ]);
     assert_eq!(&*parse_valid_policy(&imported).applications[0].name, "traceroute_2");
 }
+
+#[test]
+fn policers_and_shapers_name_the_bandwidth_keys() {
+    let (filter, policer) = (
+        "interfaces ge-0/0/0 unit 0 family inet filter input f",
+        "firewall filter f term 2 then policer slow",
+    );
+    for statements in [
+        &["interfaces ge-0/0/0 unit 0 family inet policer input slow"][..],
+        &["class-of-service interfaces ge-0/0/0 shaping-rate 10m"],
+        &[filter, policer],
+        &[filter, "firewall filter f term 1 then discard", policer],
+    ] {
+        let findings = import_with(statements).findings;
+        assert!(findings.iter().any(|it| it.reason.contains("`bandwidth_per_source`")), "{findings:#?}");
+    }
+}

@@ -131,6 +131,7 @@ fn guards_without_equivalent_are_named() {
         ("-p tcp --tcp-flags URG URG", "check of TCP flags"),
         ("-m policy --dir out --pol ipsec", "IPsec"),
         ("-m hashlimit --hashlimit-above 1mb/s --hashlimit-mode srcip --hashlimit-name x", "1mb/s"),
+        ("-m hashlimit --hashlimit-above 512kb/s --hashlimit-name x", "`bandwidth_per_source`"),
         ("-m recent --rcheck -j DROP\n-A FORWARD -p udp -m recent --set", "list DEFAULT"),
     ] {
         let imported = import_lines(&format!("-A FORWARD {rule} -j DROP\n{ACCEPT_ALL}"));

@@ -221,3 +221,11 @@ fn empty_output_names_the_likely_cause() {
         assert!(help.contains("nft probably failed") && help.contains("nftables.conf"), "{help}");
     }
 }
+
+#[test]
+fn byte_limit_names_the_bandwidth_keys() {
+    let limit = json!({"limit": {"rate": 5, "per": "second", "rate_unit": "mbytes", "inv": true}});
+    let imported = import_drop(&[], &limit);
+    assert_open_and_named(&imported);
+    assert!(imported.findings.iter().any(|it| it.reason.contains("`bandwidth_per_source`")));
+}

@@ -1,6 +1,7 @@
 //! The policy keys for aggressive ageing and limits.
 
 use super::PROTOCOL;
+use crate::keys::NEW_KEYS_FORMAT;
 use crate::keys::ValueType::*;
 
 crate::table_keys! {
@@ -67,8 +68,8 @@ crate::table_keys! {
         "fair_share": Boolean, Literal("true");
     }
 
-    /// A named limit restricts the new flows of the [zones](#zone) and [rules](#rule) that refer to it with
-    /// `limit`. At most one named limit applies to a flow: that of its rule, or otherwise that of its ingress
+    /// A named limit restricts the sessions and the bandwidth of the [zones](#zone) and [rules](#rule) that refer
+    /// to it with `limit`. At most one named limit applies to a flow: that of its rule, or otherwise that of its ingress
     /// zone. A policy can have up to 64 named limits. For advice on choosing values, see [Session
     /// limits](../operating/full-tables.md#named-limits).
     ///
@@ -91,14 +92,28 @@ crate::table_keys! {
         "new_per_source": Text(r#"`"N/s"` or `"N/m"`, with N in 1..100000"#), Implied("no limit");
         /// Number of sessions that a source may open at once after a pause. Requires `new_per_source`.
         "burst": Integer(1, 1_000_000), Implied("N");
-        /// IPv6 addresses in the same prefix of this length count as one source for `sessions_per_source` and
-        /// `new_per_source`.
+        /// IPv6 addresses in the same prefix of this length count as one source for the keys that end in
+        /// `_per_source`.
         "ipv6_prefix": Integer(32, 128), Literal("128");
         /// Number of incomplete TCP handshakes to one destination address at which SYNs from unverified
         /// sources are [challenged](../operating/full-tables.md#syn-flood-protection). 0 disables the
         /// challenge.
         "syn_flood": Integer(0, 50_000_000), Literal("0");
-        /// If `true`, flows over the limit are reported, but are neither refused nor challenged.
+        /// The rates of each source.
+        "bandwidth_per_source": Table(&BANDWIDTH_KEYS), Optional, format NEW_KEYS_FORMAT;
+        /// The rates of all sessions of the limit together.
+        "bandwidth": Table(&BANDWIDTH_KEYS), Optional, format NEW_KEYS_FORMAT;
+        /// If `true`, flows and packets over the limit are reported, but are neither refused nor challenged.
         "log_only": Boolean, Literal("false");
+    }
+
+    /// Each node drops the packets that exceed a [bandwidth limit](../operating/bandwidth.md). A rate counts the bits
+    /// of IP packets, from 10 kbit/s to 100 Gbit/s. Write it as `"10Mbit/s"`, `"10 Mbps"`, `"10mbit"` or `"1.5G"`. A
+    /// unit that could mean bytes, such as `MB`, is refused.
+    pub(crate) const BANDWIDTH_KEYS {
+        /// The rate from the host that opened the session. With a port forward, that is the remote client.
+        "upload": Text("rate"), Implied("no limit");
+        /// The rate towards that host.
+        "download": Text("rate"), Implied("no limit");
     }
 }

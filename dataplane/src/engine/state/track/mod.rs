@@ -1,6 +1,7 @@
 //! Connection tracking: updates a session's flags, state, timeout class and counters for each packet.
-//! [`tcp`] has the steps for TCP.
+//! [`tcp`] has the steps for TCP, and [`policing`] applies bandwidth limits.
 
+pub(super) mod policing;
 mod tcp;
 
 use crate::addr::proto;

@@ -4,10 +4,10 @@
 use super::*;
 use crate::splitmix;
 
-struct SeededRng(u64);
+pub(super) struct SeededRng(pub(super) u64);
 
 impl SeededRng {
-    fn below(&mut self, end: u16) -> u16 {
+    pub(super) fn below(&mut self, end: u16) -> u16 {
         self.0 = self.0.wrapping_add(splitmix::GOLDEN_GAMMA);
         (splitmix::finalize(self.0) % u64::from(end)) as u16
     }

@@ -1,5 +1,6 @@
 //! Tests for overload protection (`docs/internals/overload.md`).
 
+mod bandwidth;
 mod borrowed_address;
 mod counts;
 mod direction;

@@ -97,10 +97,15 @@ pub(super) fn overload_pair(policy: &str) -> EngineCluster {
 
 /// Creates the two shards of one node, with 500 slots each.
 pub(super) fn two_shards(policy: &str) -> [EngineLab; 2] {
-    let shared = Arc::new(SharedLimitState::new([3, 4], 1000));
-    [0, 1].map(|shard_index| {
-        let mut lab = overload_lab(policy, 500);
-        let config = EngineConfig { shard_index, shard_count: 2, ..*lab.engine.shard_state.config() };
+    shards(policy, 500)
+}
+
+/// Creates the shards of one node, with `capacity` slots each.
+pub(super) fn shards<const N: usize>(policy: &str, capacity: u32) -> [EngineLab; N] {
+    let shared = Arc::new(SharedLimitState::new([3, 4], capacity * N as u32));
+    std::array::from_fn(|index| {
+        let (mut lab, shard_index) = (overload_lab(policy, capacity), index as u16);
+        let config = EngineConfig { shard_index, shard_count: N as u16, ..*lab.engine.shard_state.config() };
         lab.engine = Engine::new(config, lab.engine.shard_state.routes.clone()).unwrap();
         lab.engine.shard_state.set_shared_limit_state(shared.clone());
         lab.set_policy(policy);

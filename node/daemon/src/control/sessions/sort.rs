@@ -293,6 +293,7 @@ mod tests {
             multicast_egress: None,
             uplink_direction: None,
             is_uplink_lost: false,
+            bandwidth_limit: None,
         }
     }
 

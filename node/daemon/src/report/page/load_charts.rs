@@ -101,7 +101,7 @@ pub(super) fn render_load_charts(nodes: &[NodeLoadHistory], window: &TimeWindow)
     format!(
         "<header><h2>Load</h2><nav>{}{}</nav></header>\n{}<div class=\"figures\">\n{}</div>\n{marker_note}\
          <h2>Dropped packets</h2>\n\
-         <p class=\"muted small\">Drops with the reason <code>virtual_address</code> are routine and are \
+         <p class=\"muted small\">Drops with the reasons <code>bandwidth_limit</code> and <code>virtual_address</code> are routine and are \
          not counted here. Run <code>tidegate drops</code> to see all drops.</p>\n\
          <div class=\"figures\">\n{}</div>\n",
         link(LoadSpan::Hour, "hour", "Hour"),
@@ -129,10 +129,11 @@ fn render_per_node_curves(spec: &ChartSpec, nodes: &[NodeLoadHistory], window: &
     render_chart(spec.title, spec.unit, spec.smallest_y_axis_top, &curves.collect::<Vec<_>>(), window)
 }
 
-/// Returns the drop counts of `step` without `virtual_address`. A standby drops every ARP request for a
-/// virtual address, and those drops would hide the ones that matter.
+/// Returns the drop counts of `step` without those that would hide the ones that matter. A standby drops every ARP
+/// request for a virtual address, and a bandwidth limit works by dropping.
 fn charted_drops(step: &LoadStep) -> impl Iterator<Item = (&String, &u64)> {
-    step.drops.iter().filter(|(reason, _)| *reason != DropReason::VirtualAddress.name())
+    let routine: [&str; 2] = [DropReason::VirtualAddress, DropReason::BandwidthLimit].map(DropReason::name);
+    step.drops.iter().filter(move |(reason, _)| !routine.contains(&reason.as_str()))
 }
 
 /// Renders one drop chart per node. A reason has the same colour in every chart.
@@ -192,8 +193,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn virtual_address_drops_are_not_charted() {
-        let counts = [("virtual_address".to_owned(), 9_000), ("policy_deny".to_owned(), 7)];
+    fn routine_drops_are_not_charted() {
+        let counts = [("virtual_address", 9_000), ("bandwidth_limit", 9_000), ("policy_deny", 7)]
+            .map(|(reason, packets)| (reason.to_owned(), packets));
         let step = LoadStep {
             start_unix_s: 10_000,
             covered_ms: 10_000,
@@ -210,6 +212,7 @@ mod tests {
             TimeWindow { span: LoadSpan::Hour, now_unix_s: 10_000, active_node_changes_unix_s: Vec::new() };
         let charts = render_drop_charts(&nodes, &window);
         assert!(charts.contains("policy_deny <b>7 total</b>"), "{charts}");
+        assert!(!charts.contains("bandwidth_limit"), "{charts}");
         assert!(!charts.contains("virtual_address") && !charts.contains("other reasons"), "{charts}");
         assert!(render_load_charts(&nodes, &window).contains("<code>virtual_address</code> are routine"));
     }

@@ -110,3 +110,18 @@ fn only_explicit_source_checks_are_imported() {
     );
     assert_eq!(checked_zones("set asymroute enable", &["wan; src-check enable"]), [Some(false); 2]);
 }
+
+#[test]
+fn shapers_name_the_bandwidth_keys() {
+    let per_ip = config_table("firewall shaper per-ip-shaper", &["slow; max-bandwidth 100"]);
+    for (table, policy_keys) in [
+        (per_ip, "; per-ip-shaper slow"),
+        (String::new(), "; traffic-shaper slow"),
+        (config_table("firewall shaping-policy", &["1; traffic-shaper slow"]), ""),
+        (config_table("system interface", &["lan; outbandwidth 1000"]), ""),
+    ] {
+        let firewall =
+            ImportedFirewall::from_tables(&[table, policy_table(&[&format!("{INBOUND}{policy_keys}")])]);
+        firewall.assert_finding(TrafficEffect::NotImported, "`bandwidth_per_source`");
+    }
+}

@@ -2,11 +2,12 @@
 
 use super::{FlowTrace, FlowTracer, format_endpoint};
 use crate::control::explain::{address_lists, limits, nat64, schedules};
+use crate::core::display::bandwidth_limit_details;
 use tidegate_api::UplinkDetails;
 use tidegate_dataplane::addr::{Addr, Tuple};
 use tidegate_dataplane::engine::{FlowQuery, FlowStep, LimitHit, PathRule, UplinkRole};
 use tidegate_dataplane::route::{PortId, Route, RouteKey, TUNNEL_PORT};
-use tidegate_rules::{Action, Flow, PolicyDecision};
+use tidegate_rules::{Action, Flow, NamedLimit, PolicyDecision};
 
 impl FlowTracer<'_> {
     pub(super) fn describe_step(&self, query: &FlowQuery, step: FlowStep, trace: &mut FlowTrace) {
@@ -163,14 +164,19 @@ impl FlowTracer<'_> {
 
     /// Reports the limit that the flow would reach, or otherwise the named limit that applies to it.
     fn describe_limit(&self, hit: Option<LimitHit>, trace: &mut FlowTrace) {
+        let named_limit: Option<&NamedLimit> =
+            trace.decision.and_then(|it| self.policy.named_limit(it.limit?));
         if let Some(hit) = hit {
             let kind: &str = if limits::is_table_limit(&hit) { "table" } else { "limit" };
             match limits::describe_reached_limit(hit, self.policy) {
-                (description, true) => trace.add_failed_step(kind, description),
+                (description, true) => return trace.add_failed_step(kind, description),
                 (description, false) => trace.add_step(kind, description),
             }
-        } else if let Some(limit) = trace.decision.and_then(|it| self.policy.named_limit(it.limit?)) {
+        } else if let Some(limit) = named_limit.filter(|it| it.restricts_sessions() || !it.has_bandwidth()) {
             trace.add_step("limit", limits::describe_unreached_limit(limit));
+        }
+        if let Some(limit) = named_limit.filter(|it| it.has_bandwidth()) {
+            trace.add_step("bandwidth", bandwidth_limit_details(limit).to_string());
         }
     }
 }

@@ -13,10 +13,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_api::PortList;
 use tidegate_api::request::{self, NoParams};
+use tidegate_config::PortConfig;
 use tidegate_policy::DIAGNOSTICS_PER_SEVERITY_MAX;
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
+use tidegate_policy::location::LineStarts;
 use tidegate_policy::suggest::closest_name;
-use tidegate_rules::{InterfaceReference, NetworkReferences, PolicyFile};
+use tidegate_rules::{InterfaceReference, NamedLimit, NetworkReferences, PolicyFile};
 
 /// A forwarding node and its interfaces.
 pub(super) struct NodePorts {
@@ -96,6 +98,35 @@ pub(super) fn check_balanced_uplinks(node: &Node, file: &str, policy: &PolicyFil
         Some(Diagnostic {
             severity: Severity::Warning,
             ..diagnostic.with_suggestion("balance only the LANs".to_owned())
+        })
+    });
+    warnings.collect()
+}
+
+/// Returns a warning for each zone whose hosts take their addresses from an advertised /64, and share one rate.
+pub(super) fn check_shared_rates(
+    ports: &[PortConfig],
+    file: &str,
+    text: &str,
+    policy: &PolicyFile,
+) -> Vec<Diagnostic> {
+    let advertised =
+        policy.groups.iter().filter(|it| it.sends_router_adverts).flat_map(|it| &it.virtual_addresses);
+    let has_adverts = |port: &PortConfig| {
+        advertised.clone().any(|(name, address)| **name == port.name && address.is_ipv6())
+    };
+    let warnings = policy.zones.iter().filter_map(|zone| {
+        let limit: &NamedLimit = &policy.named_limits[usize::from(zone.limit?.0)];
+        let is_shared: bool = limit.bandwidth_per_source.is_limited()
+            && limit.ipv6_prefix_len <= 64
+            && ports.iter().any(|port| port.zone == *zone.name && has_adverts(port));
+        is_shared.then(|| {
+            let message: String = format!(
+                "all IPv6 hosts of a network in zone `{}` share one `bandwidth_per_source` of the limit `{}`",
+                zone.name, limit.name
+            );
+            warning_at(file, LineStarts::new(text).line_and_column(limit.text_offset), message)
+                .with_suggestion("remove `ipv6_prefix`, so that each address has its own rate".to_owned())
         })
     });
     warnings.collect()
@@ -290,6 +321,24 @@ mod tests {
         let references = tidegate_policy::check(text, "p").parsed_policy.unwrap().network_references;
         let diagnostics = check_port_references("p", &references.interfaces, nodes, |port| port == "soon");
         diagnostics.iter().map(|it| it.render(None).trim_end().replace("\n  help:", ";")).collect()
+    }
+
+    #[test]
+    fn rate_for_a_whole_advertised_prefix_draws_a_warning() {
+        let config = "[[port]]\nname = 'lan'\nzone = 'guests'\n[[port]]\nname = 'wan'\nzone = 'outside'\n";
+        let ports =
+            tidegate_config::parse("/n.toml".as_ref(), format!("policy = 'p'\n{config}")).unwrap().ports;
+        let count = |zone: &str, prefix_len: u8| {
+            let text = format!(
+                "zone = [{{ name = '{zone}', services = [], limit = 'l' }}]\n\
+                 limit = [{{ name = 'l', ipv6_prefix = {prefix_len}, bandwidth_per_source.upload = '1M' }}]\n\
+                 group = [{{ id = 1, advertise = true, addresses = {{ lan = 'fe80::1', wan = '10.0.0.1' }} }}]\n"
+            );
+            let report = tidegate_policy::check(&text, "p");
+            let policy = report.parsed_policy.unwrap_or_else(|| panic!("{:?}", report.errors));
+            check_shared_rates(&ports, "p", &text, &policy).len()
+        };
+        assert_eq!([count("guests", 64), count("guests", 128), count("outside", 64)], [1, 0, 0]);
     }
 
     #[test]

@@ -138,6 +138,7 @@ async fn check_against_nodes(
         mac_warnings,
         key_warnings,
         interface_check::check_balanced_uplinks(node, file, new_policy),
+        interface_check::check_shared_rates(&node.core.config.ports, file, text, new_policy),
     ]
     .concat())
 }

@@ -209,7 +209,9 @@ async fn count_refused_connection_attempts(
         for buffer in taps.swap_buffers(usize::MAX).await.unwrap_or_default() {
             aggregator.is_approximate |= buffer.missed_packets > 0;
             for (packet, _) in buffer.packets().filter(|(packet, _)| packet.metadata.is_first_packet) {
-                let Some(tuple) = &packet.metadata.tuple else { continue };
+                let is_policed: bool =
+                    packet.disposition == PacketDisposition::Dropped(DropReason::BandwidthLimit);
+                let Some(tuple) = packet.metadata.tuple.as_ref().filter(|_| !is_policed) else { continue };
                 let no_rule = AggregationKey::NoRule(
                     packet.disposition == PacketDisposition::Dropped(DropReason::PolicyDefault),
                 );
