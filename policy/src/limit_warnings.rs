@@ -4,26 +4,27 @@ use crate::report::DiagnosticCollector;
 use tidegate_rules::{Action, LimitIndex, NamedLimit, PolicyFile, RuleLimit, ZoneRef};
 
 pub(crate) fn warn_about_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
-    for limit in
-        file.named_limits.iter().filter(|limit| restrictions(limit).iter().all(|(_, is_set)| !is_set))
-    {
-        let keys: [String; 6] = restrictions(limit).map(|(key, _)| format!("`{key}`"));
-        let help: String = format!("set one of {}", keys.join(", "));
-        r.warn(limit.text_offset, format!("the limit `{}` limits nothing", limit.name), help);
+    for limit in file.named_limits.iter().filter(|it| !it.restricts_sessions() && !it.has_bandwidth()) {
+        let help: &str = "set `sessions_per_source`, `sessions_per_destination`, `new_per_source`, `syn_flood`, \
+                          `bandwidth_per_source` or `bandwidth`";
+        r.warn(limit.text_offset, format!("the limit `{}` limits nothing", limit.name), help.to_owned());
     }
     warn_replaced_limits(file, r);
 }
 
-/// Returns each key that restricts something, and whether the limit sets it.
-fn restrictions(limit: &NamedLimit) -> [(&'static str, bool); 6] {
+/// Returns each key that restricts something, and whether the limit enforces it.
+fn restrictions(limit: &NamedLimit) -> [(&'static str, bool); 8] {
     [
         ("sessions_per_source", limit.sessions_per_source > 0),
         ("sessions_per_destination", limit.sessions_per_destination > 0),
         ("new_per_source", limit.new_per_source.is_some()),
         ("syn_flood", limit.syn_flood_handshakes > 0),
-        ("bandwidth_per_source", limit.bandwidth_per_source.is_limited()),
-        ("bandwidth", limit.bandwidth.is_limited()),
+        ("bandwidth_per_source.upload", limit.bandwidth_per_source.0[0].is_some()),
+        ("bandwidth_per_source.download", limit.bandwidth_per_source.0[1].is_some()),
+        ("bandwidth.upload", limit.bandwidth.0[0].is_some()),
+        ("bandwidth.download", limit.bandwidth.0[1].is_some()),
     ]
+    .map(|(key, is_set)| (key, is_set && !limit.is_log_only))
 }
 
 /// Warns if a rule's limit lifts a restriction of its zone's limit, and one of the two has a bandwidth. Limits of
@@ -50,7 +51,11 @@ fn warn_replaced_limits(file: &PolicyFile, r: &mut DiagnosticCollector<'_>) {
                 "rule `{}` replaces the limit `{}` of zone `{}` with `{}`, so `{key}` does not apply to its sessions",
                 rule.name, replaced.name, zone.name, own.name
             );
-            r.warn(rule.text_offset, message, format!("set `{key}` in the limit `{}` too", own.name));
+            r.warn(
+                rule.text_offset,
+                message,
+                format!("set `{key}` in the limit `{}` too, without `log_only`", own.name),
+            );
         }
     }
 }

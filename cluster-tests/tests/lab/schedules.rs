@@ -120,15 +120,15 @@ fn examples_in_the_guide_switch_on_time() {
 #[lab_test]
 fn running_download_is_slow_during_lessons() {
     let lab = start_lab("schedslow", |spec| spec.no_fastpath_reason = None);
-    let (node, server) = (lab.member(1), lab.server_v4(7000));
+    let (node, server) = (lab.member(1), lab.server_v4(443));
     let shift_to = |time: &str| time.parse::<Timestamp>().unwrap().duration_since(Timestamp::now());
     restart_site(&lab, shift_to("2027-03-15T07:50+01:00"));
-    crate::common::tcp::reload_policy(&lab, zones(), &(guide_example(1) + &rule(7000, "permit", "")));
+    crate::common::tcp::reload_policy(&lab, zones(), &(guide_example(1) + &rule(443, "permit", "")));
     let connection = Connection::open(&lab, server, server);
     let move_to = |time: &str, is_lesson: bool| {
         shift_clock(node, shift_to(time));
         wait_until("the rule switches", || {
-            lab.sessions(&["--destination-port", "7000"]).unwrap()[0]["bandwidth_limit"].is_object()
+            lab.sessions(&["--destination-port", "443"]).unwrap()[0]["bandwidth_limit"].is_object()
                 == is_lesson
         });
     };

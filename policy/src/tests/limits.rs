@@ -286,10 +286,7 @@ fn bad_rates_are_refused_with_their_cause() {
 fn bandwidth_needs_the_new_format() {
     for key in ["bandwidth", "bandwidth_per_source"] {
         let file = parse_policy(&limit_toml(&format!("{key} = {{}}")));
-        assert_eq!(
-            file.key_requiring_newest_format.unwrap().min_cluster_format,
-            crate::keys::NEW_KEYS_FORMAT
-        );
+        assert_eq!(file.key_needing_newest_format.unwrap().min_cluster_format, crate::keys::NEW_KEYS_FORMAT);
     }
 }
 
@@ -298,7 +295,8 @@ fn lifting_a_zone_limit_draws_a_warning_only_with_bandwidth() {
     let (count, rate) = ("sessions_per_source = 5", "bandwidth = { upload = '1M' }");
     for (of_zone, of_rule, lifted) in [
         (count, rate, Some("`sessions_per_source`")),
-        (rate, count, Some("`bandwidth`")),
+        (rate, "bandwidth = { download = '1M' }", Some("`bandwidth.upload`")),
+        (rate, &format!("{rate}\nlog_only = true"), Some("`bandwidth.upload`")),
         (count, &format!("{count}\n{rate}"), None),
         (count, "syn_flood = 5", None),
     ] {

@@ -85,7 +85,12 @@ fn guest_network_of_the_guide_is_limited() {
     let rates =
         "limit guests: upload 2 Mbit/s, download 10 Mbit/s per source; upload 50 Mbit/s, download 200";
     let id = lab.sessions(&["--destination-port", "7000"]).unwrap()[0]["id"].as_str().unwrap().to_owned();
-    for command in [&["session", "show", &id][..], &["explain", "tcp", "10.81.1.10", "10.81.2.10:80"]] {
+    let (from, to) = (connection.client.local_addr().unwrap().to_string(), lab.server_v6(7000).to_string());
+    for command in [
+        &["explain", "tcp", &from, &to][..],
+        &["session", "show", &id],
+        &["explain", "tcp", "10.81.1.10", "10.81.2.10:80"],
+    ] {
         let output = lab.member(1).run_checked(command).unwrap();
         assert!(output.contains(rates), "{output}");
     }

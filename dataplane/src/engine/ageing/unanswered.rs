@@ -51,7 +51,10 @@ impl UnansweredFlows {
         now: Now,
     ) {
         let packets = sessions.cold_lines(slot).packets_by_direction;
-        if packets[Direction::Reply] != 0 || packets[Direction::Original] == 0 || peer_replies != 0 {
+        // A reply that a bandwidth limit has dropped is tracked, but not counted.
+        let has_reply: bool = packets[Direction::Reply] != 0
+            || sessions.cold_lines(slot).tracking_by_direction[Direction::Reply].tcp_tracking_flags != 0;
+        if has_reply || packets[Direction::Original] == 0 || peer_replies != 0 {
             return;
         }
         let flow = UnansweredFlow {

@@ -4,6 +4,7 @@
 use super::Limits;
 use super::byte_buckets::{Bucket, BucketShape, ByteBuckets};
 use super::counting::LimitKeys;
+use super::shared::SharedLimitState;
 use super::sketch::KeyHash;
 use crate::addr::Addr;
 use crate::names::ZoneId;
@@ -26,9 +27,9 @@ const REFUSED_DATAGRAM_SLOTS: usize = 256;
 /// Selects the allowance that a packet draws on before it competes with the others.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::engine) enum PacketClass {
-    /// One of a session's first two packets in its direction, or an ICMP error.
+    /// One of a session's first two packets in its direction, an ICMP error, or a SYN, FIN or RST without payload.
     Opening,
-    /// A TCP segment without payload.
+    /// Any other TCP segment without payload.
     Empty,
     Ordinary,
 }
@@ -71,11 +72,12 @@ struct Rate {
 }
 
 impl Rate {
-    fn of(bandwidth: Bandwidth, direction: Direction) -> Option<Rate> {
+    fn of(bandwidth: Bandwidth, limit: &NamedLimit, direction: Direction) -> Option<Rate> {
         let rate: BitRate = bandwidth.0[direction]?;
         let allowance: u64 = (rate.0 / RATE_PER_ALLOWANCE).max(rate.0.min(ALLOWANCE_RATE_MIN));
-        let acknowledgements: u64 =
-            bandwidth.0[direction.opposite()].map_or(0, |it| it.0 / DATA_PER_ACKNOWLEDGEMENTS);
+        let opposite: Option<BitRate> =
+            bandwidth.0[direction.opposite()].or(limit.bandwidth.0[direction.opposite()]);
+        let acknowledgements: u64 = opposite.map_or(rate.0 / 2, |it| it.0 / DATA_PER_ACKNOWLEDGEMENTS);
         let kind = |class: PacketClass| (class as u8) << 1 | direction as u8;
         let allowance_shape = |bits_per_s: u64, class: PacketClass| {
             BucketShape::new(BitRate(bits_per_s), ALLOWANCE_BURST_BYTES_MIN, kind(class))
@@ -87,25 +89,31 @@ impl Rate {
         })
     }
 
-    /// Returns the bucket that can pay for the packet, if there is one.
+    /// Returns the bucket that can pay for the packet, if there is one. If that is not the allowance of its class, the
+    /// packet becomes an ordinary one, so that one source cannot use up the allowance of the total.
     fn payer<'a>(
         &'a self,
         buckets: &'a ByteBuckets,
         key: KeyHash,
-        packet: &PolicedPacket,
+        packet: &mut PolicedPacket,
         now_ns: u64,
     ) -> Option<Bucket<'a>> {
-        let allowance: Option<&BucketShape> = match packet.class {
-            PacketClass::Opening => Some(&self.opening),
-            PacketClass::Empty => Some(&self.empty),
-            PacketClass::Ordinary => None,
-        };
-        // The rest of a datagram passes on credit, because its first fragment is useless alone.
-        let overdraft: u16 = if matches!(packet.part, DatagramPart::Later(_)) { u16::MAX } else { 0 };
         let if_solvent = |shape: &'a BucketShape, overdraft: u16| {
             buckets.bucket(key, shape).filter(|bucket| bucket.has_tokens(now_ns, overdraft))
         };
-        allowance.and_then(|shape| if_solvent(shape, 0)).or_else(|| if_solvent(&self.ordinary, overdraft))
+        let allowance: Option<Bucket<'a>> = match packet.class {
+            PacketClass::Opening => if_solvent(&self.opening, 0),
+            PacketClass::Empty => if_solvent(&self.empty, 0),
+            PacketClass::Ordinary => None,
+        };
+        allowance.or_else(|| {
+            packet.class = PacketClass::Ordinary;
+            // The rest of a datagram passes on credit, because its first fragment is useless alone.
+            if_solvent(
+                &self.ordinary,
+                if matches!(packet.part, DatagramPart::Later(_)) { u16::MAX } else { 0 },
+            )
+        })
     }
 }
 
@@ -120,19 +128,15 @@ struct Policer {
 
 impl Policer {
     /// Charges the packet to its source and to the total, but only if both can pay.
-    fn try_charge(&self, shared: &super::SharedLimitState, packet: &PolicedPacket, now: Now) -> bool {
+    fn try_charge(&self, shared: &SharedLimitState, mut packet: PolicedPacket, now: Now) -> bool {
         let (now_ns, buckets): (u64, &ByteBuckets) = (now.0 * 1_000_000, &shared.byte_buckets);
         let source: Option<Option<Bucket<'_>>> = self.per_source[packet.direction].as_ref().map(|rate| {
-            rate.payer(
-                buckets,
-                self.keys.source_key(shared, packet.client_zone, packet.client),
-                packet,
-                now_ns,
-            )
+            let key: KeyHash = self.keys.source_key(shared, packet.client_zone, packet.client);
+            rate.payer(buckets, key, &mut packet, now_ns)
         });
         let total: Option<Option<Bucket<'_>>> = self.total[packet.direction]
             .as_ref()
-            .map(|rate| rate.payer(buckets, KeyHash(self.keys.id.0), packet, now_ns));
+            .map(|rate| rate.payer(buckets, KeyHash(self.keys.id.0), &mut packet, now_ns));
         let payers = || source.iter().chain(&total);
         let can_pay: bool = payers().all(Option::is_some);
         if can_pay {
@@ -171,8 +175,8 @@ impl Policers {
             self.by_entry_plus_1[entry_plus_1] = Some(Policer {
                 keys: LimitKeys::of(limit),
                 is_log_only: limit.is_log_only,
-                per_source: Direction::BOTH.map(|it| Rate::of(limit.bandwidth_per_source, it)),
-                total: Direction::BOTH.map(|it| Rate::of(limit.bandwidth, it)),
+                per_source: Direction::BOTH.map(|it| Rate::of(limit.bandwidth_per_source, limit, it)),
+                total: Direction::BOTH.map(|it| Rate::of(limit.bandwidth, limit, it)),
                 usage,
             });
         }
@@ -210,7 +214,7 @@ impl Limits {
         let slot_of = |datagram: u64| datagram as usize % REFUSED_DATAGRAM_SLOTS;
         let is_within: bool = match packet.part {
             DatagramPart::Later(datagram) if refused_datagrams[slot_of(datagram)] == datagram => false,
-            _ => policer.try_charge(&self.shared, packet, now),
+            _ => policer.try_charge(&self.shared, *packet, now),
         };
         if let DatagramPart::First(datagram) = packet.part {
             refused_datagrams[slot_of(datagram)] = if is_within { 0 } else { datagram };

@@ -5,7 +5,7 @@ use crate::engine::alg::AlgState;
 use crate::engine::limits::{DatagramPart, PacketClass, PolicedPacket};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::state::borrowers::Tracker;
-use crate::packet::{Fragment, L4};
+use crate::packet::{Fragment, L4, tcp_flags};
 use crate::session::Direction;
 use crate::session::record::ColdLines;
 use crate::splitmix;
@@ -83,7 +83,10 @@ impl Tracker<'_> {
                 L4::Tcp(segment)
                     if segment.payload_len == 0 && ctx.packet.fragmentation == Fragment::Unfragmented =>
                 {
-                    PacketClass::Empty
+                    match segment.flags & (tcp_flags::SYN | tcp_flags::FIN | tcp_flags::RST) {
+                        0 => PacketClass::Empty,
+                        _ => PacketClass::Opening,
+                    }
                 }
                 _ => PacketClass::Ordinary,
             },

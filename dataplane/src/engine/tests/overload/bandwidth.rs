@@ -88,10 +88,43 @@ fn saturated_host_resolves_connects_and_acknowledges() {
     assert_eq!(lab.verdict(OUT, tcp(true, 4001, 80, ACK, 1001, 5001, 1)), POLICED);
     // Each allowance has a burst of 32,000 bytes, and a flood of one kind leaves the other alone.
     assert_eq!(count_passing(&mut lab, OUT, &tcp(true, 4001, 80, ACK, 1001, 5001, 0)), 800);
+    assert_eq!(lab.verdict(OUT, tcp(true, 4001, 80, RST, 1001, 0, 0)), Verdict::Transmit(IN));
     assert_eq!(lab.verdict(OUT, udp(true, 4002, 53, 40)), Verdict::Transmit(IN));
     assert_eq!(lab.verdict(IN, udp(false, 4002, 53, 400)), Verdict::Transmit(OUT));
     let error = icmp_error(CLIENT, SERVER, 3, 4, &download());
     assert!((550..572).contains(&count_passing(&mut lab, OUT, &error)));
+}
+
+#[test]
+fn scanning_host_leaves_the_allowance_of_the_total_to_others() {
+    let mut lab = limited_lab(&format!("{UPLOAD}\nbandwidth = {{ upload = '80Mbit/s' }}"));
+    for port in 1..300 {
+        lab.verdict(OUT, datagram(CLIENT, SERVER, [port, 53], 1000));
+    }
+    for host in 10..22 {
+        count_passing(&mut lab, OUT, &upload(&format!("10.1.0.{host}")));
+    }
+    assert_eq!(count_passing(&mut lab, OUT, &upload("10.1.0.3")), 2);
+}
+
+#[test]
+fn upload_limit_leaves_room_to_acknowledge_unlimited_downloads() {
+    let mut lab = limited_lab(UPLOAD);
+    count_passing(&mut lab, OUT, &upload(CLIENT));
+    lab.connect(4001, 80);
+    assert_eq!(count_passing(&mut lab, OUT, &tcp(true, 4001, 80, ACK, 1001, 5001, 0)), 2_000);
+}
+
+#[test]
+fn tunnel_traffic_is_policed() {
+    let tunnel = "[[zone]]\nname = 'tunnel'\nlimit = 'public'";
+    let mut lab =
+        limited_lab(&format!("bandwidth_per_source = {{ upload = '8M', download = '8M' }}\n{tunnel}"));
+    lab.set_routes(RoutingSetup { server_port: TUNNEL_PORT, ..RoutingSetup::default() });
+    let mut request = download();
+    request[..6].copy_from_slice(&port_mac(TUNNEL_PORT).0);
+    assert_eq!(count_passing(&mut lab, TUNNEL_PORT, &request), 2 + BURST);
+    assert_eq!(count_passing(&mut lab, OUT, &upload(CLIENT)), 2 + BURST);
 }
 
 #[test]

@@ -122,7 +122,12 @@ impl FlowTracer<'_> {
         );
         (trace.explanation.rule, trace.explanation.rule_line_number) = (Some(name), Some(rule.line));
         match decision.action {
-            Action::Permit => trace.add_step("rule", description),
+            Action::Permit => {
+                trace.add_step("rule", description);
+                if let Some(limit) = self.named_limit(trace).filter(|it| it.has_bandwidth()) {
+                    trace.add_step("bandwidth", bandwidth_limit_details(limit).to_string());
+                }
+            }
             Action::Deny | Action::Reject => trace.add_failed_step("rule", description),
         }
     }
@@ -164,20 +169,19 @@ impl FlowTracer<'_> {
 
     /// Reports the limit that the flow would reach, or otherwise the named limit that applies to it.
     fn describe_limit(&self, hit: Option<LimitHit>, trace: &mut FlowTrace) {
-        let named_limit: Option<&NamedLimit> =
-            trace.decision.and_then(|it| self.policy.named_limit(it.limit?));
         if let Some(hit) = hit {
             let kind: &str = if limits::is_table_limit(&hit) { "table" } else { "limit" };
             match limits::describe_reached_limit(hit, self.policy) {
-                (description, true) => return trace.add_failed_step(kind, description),
+                (description, true) => trace.add_failed_step(kind, description),
                 (description, false) => trace.add_step(kind, description),
             }
-        } else if let Some(limit) = named_limit.filter(|it| it.restricts_sessions() || !it.has_bandwidth()) {
+        } else if let Some(limit) = self.named_limit(trace).filter(|it| it.restricts_sessions()) {
             trace.add_step("limit", limits::describe_unreached_limit(limit));
         }
-        if let Some(limit) = named_limit.filter(|it| it.has_bandwidth()) {
-            trace.add_step("bandwidth", bandwidth_limit_details(limit).to_string());
-        }
+    }
+
+    fn named_limit(&self, trace: &FlowTrace) -> Option<&NamedLimit> {
+        self.policy.named_limit(trace.decision?.limit?)
     }
 }
 

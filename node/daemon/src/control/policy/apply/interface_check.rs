@@ -9,6 +9,7 @@ use crate::control::http::error::ApiError;
 use crate::member_client::{CHEAP_MEMBER_REQUEST_TIMEOUT, request_from_members};
 use crate::node::Node;
 use ipnet::IpNet;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tidegate_api::PortList;
@@ -18,7 +19,7 @@ use tidegate_policy::DIAGNOSTICS_PER_SEVERITY_MAX;
 use tidegate_policy::diagnostic::{Diagnostic, Severity};
 use tidegate_policy::location::LineStarts;
 use tidegate_policy::suggest::closest_name;
-use tidegate_rules::{InterfaceReference, NamedLimit, NetworkReferences, PolicyFile};
+use tidegate_rules::{InterfaceReference, NamedLimit, NetworkReferences, PolicyFile, RuleLimit, ZoneRef};
 
 /// A forwarding node and its interfaces.
 pub(super) struct NodePorts {
@@ -115,15 +116,23 @@ pub(super) fn check_shared_rates(
     let has_adverts = |port: &PortConfig| {
         advertised.clone().any(|(name, address)| **name == port.name && address.is_ipv6())
     };
-    let warnings = policy.zones.iter().filter_map(|zone| {
-        let limit: &NamedLimit = &policy.named_limits[usize::from(zone.limit?.0)];
+    let of_zones = policy.zones.iter().filter_map(|zone| Some((zone, zone.limit?)));
+    let of_rules = policy.rules.iter().filter_map(|rule| match (rule.from, rule.limit) {
+        (ZoneRef::Zone(zone), RuleLimit::Named(limit)) => Some((&policy.zones[usize::from(zone)], limit)),
+        _ => None,
+    });
+    let uses: BTreeMap<(&str, u8), &NamedLimit> = of_zones
+        .chain(of_rules)
+        .map(|(zone, limit)| ((&*zone.name, limit.0), &policy.named_limits[usize::from(limit.0)]))
+        .collect();
+    let warnings = uses.into_iter().filter_map(|((zone, _), limit)| {
         let is_shared: bool = limit.bandwidth_per_source.is_limited()
             && limit.ipv6_prefix_len <= 64
-            && ports.iter().any(|port| port.zone == *zone.name && has_adverts(port));
+            && ports.iter().any(|port| port.zone == zone && has_adverts(port));
         is_shared.then(|| {
             let message: String = format!(
-                "all IPv6 hosts of a network in zone `{}` share one `bandwidth_per_source` of the limit `{}`",
-                zone.name, limit.name
+                "all IPv6 hosts of a network in zone `{zone}` share one `bandwidth_per_source` of the limit `{}`",
+                limit.name
             );
             warning_at(file, LineStarts::new(text).line_and_column(limit.text_offset), message)
                 .with_suggestion("remove `ipv6_prefix`, so that each address has its own rate".to_owned())
