@@ -43,7 +43,7 @@ fn structured_flows_have_distinct_hashes() {
                 let (src, dst) = (address(is_v4, 1, client), address(is_v4, 2, server));
                 let tuple = Tuple { src, dst, src_port, dst_port, protocol: 17 };
                 hashes.insert(memory.hash(&(&tuple).into()))
-                    && memory.add_to_index(&FastPathFlow::new(&tuple, &tuple), (*n).into())
+                    && memory.add_to_index(&FastPathFlow::new(&[tuple; 2]), (*n).into())
             });
             let count = reachable.count();
             assert!(count >= usize::from(FLOWS) - 4, "{name}, seed {seed}: {count} of {FLOWS} flows");
