@@ -28,6 +28,7 @@ LOADS: dict[str, str] = {
     "udp_1514": "UDP packet, 1,514 bytes",
     "udp_jumbo": "UDP packet, 9,014 bytes",
     "udp_nat": "UDP packet with NAT",
+    "udp_policed": "UDP packet with a bandwidth limit",
     "nat64": "NAT64, IMIX",
     "nptv6": "NPTv6, IMIX",
     "new_flow": "New UDP flow",

@@ -295,7 +295,7 @@ fn start_lab(
         // The sinks' XDP programs would make the node choose native XDP.
         extra_port_config: if kind == ForwarderKind::TcMode { "hook = \"tc\"\n" } else { "" },
         cpus: Some(vec![forwarder_cpu() as u32]),
-        policy: Some(format!("{DEFAULT_POLICY}{LONG_TIMEOUTS_TOML}{extra_policy}")),
+        policy: Some(format!("{DEFAULT_POLICY}{extra_policy}{LONG_TIMEOUTS_TOML}")),
         ..LabSpec::new(format!("b{}-{short_name}{number}", std::process::id()))
     };
     Lab::up(spec, stop, |_| ())

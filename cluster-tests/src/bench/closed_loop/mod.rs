@@ -22,8 +22,14 @@ pub const NAME: &str = "closed_loop";
 const FORWARDER_COUNT: usize = 4;
 /// The target for the ratio of a node with a virtual MAC address to one without.
 const VIRTUAL_MAC_TARGET: f64 = 0.9;
-pub(super) const SMALL: RingLoad =
-    RingLoad { flows: 1_000, frame_lens: &[60], has_nat: false, ipv6: None, has_virtual_mac: false };
+pub(super) const SMALL: RingLoad = RingLoad {
+    flows: 1_000,
+    frame_lens: &[60],
+    has_nat: false,
+    ipv6: None,
+    has_virtual_mac: false,
+    is_policed: false,
+};
 /// Each case with its load, and the target for the ratio of native XDP to nf_conntrack.
 const CASES: [(&str, RingLoad, Option<f64>); 6] = [
     ("1k", SMALL, Some(4.5)),

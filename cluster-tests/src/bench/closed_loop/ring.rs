@@ -50,6 +50,10 @@ pub enum Ipv6Translation {
     Nptv6,
 }
 
+/// Continues the permit rule with which the default policy ends.
+const BANDWIDTH_TOML: &str = "limit = 'wide'\n[[limit]]\nname = 'wide'\n\
+    bandwidth_per_source = { upload = '50G', download = '50G' }\nbandwidth = { upload = '99G', download = '99G' }\n";
+
 #[derive(Clone, Copy)]
 pub struct RingLoad {
     pub flows: u32,
@@ -60,6 +64,8 @@ pub struct RingLoad {
     pub ipv6: Option<Ipv6Translation>,
     /// True if the hosts send to a virtual MAC address where the forwarder is Tidegate.
     pub has_virtual_mac: bool,
+    /// True if Tidegate has a bandwidth limit, which the load does not reach.
+    pub is_policed: bool,
 }
 
 pub struct Ring {
@@ -90,7 +96,10 @@ impl Ring {
     ) -> Result<Ring, LabError> {
         let has_virtual_mac: bool =
             load.has_virtual_mac && matches!(kind, ForwarderKind::Tidegate | ForwarderKind::TcMode);
-        let mut policy: String = if load.has_nat { SNAT_POLICY_TOML } else { "" }.to_owned();
+        let mut policy: String = if load.is_policed { BANDWIDTH_TOML } else { "" }.to_owned();
+        if load.has_nat {
+            policy += SNAT_POLICY_TOML;
+        }
         if has_virtual_mac {
             policy += &format!("{VIRTUAL_GROUP_TOML}{VIRTUAL_MAC_TOML}");
         }
@@ -326,8 +335,14 @@ mod tests {
     #[test]
     fn imix_keeps_its_shares_in_both_ip_versions() {
         for (ipv6, lens) in [(None, [60, 590, 1_514]), (Some(Ipv6Translation::Nat64), [80, 610, 1_514])] {
-            let load =
-                RingLoad { flows: 240, frame_lens: IMIX, has_nat: false, ipv6, has_virtual_mac: false };
+            let load = RingLoad {
+                flows: 240,
+                frame_lens: IMIX,
+                has_nat: false,
+                ipv6,
+                has_virtual_mac: false,
+                is_policed: false,
+            };
             let frames: Vec<Vec<u8>> = first_replies([[2; 6], [4; 6]], load).unwrap();
             assert_eq!(lens.map(|len| frames.iter().filter(|it| it.len() == len).count()), [140, 80, 20]);
         }

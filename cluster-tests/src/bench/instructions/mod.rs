@@ -29,7 +29,7 @@ const JUMBO: RingLoad = RingLoad { frame_lens: &[9_014], ..SMALL };
 const MIXED_NAT: RingLoad = RingLoad { has_nat: true, ..MIXED };
 const MIXED_IPV6: RingLoad = RingLoad { flows: CIRCULATING_FRAMES as u32, ..MIXED_NAT };
 /// The UDP loads. Those of a group share a lab, because creating one takes longer than counting.
-const UDP_LOADS: [&[(&str, RingLoad)]; 3] = [
+const UDP_LOADS: [&[(&str, RingLoad)]; 4] = [
     &[("udp", SMALL), ("udp_imix", MIXED), ("udp_1514", FULL_SIZE), ("new_flow", SMALL)],
     &[
         ("udp_nat", RingLoad { has_nat: true, ..SMALL }),
@@ -37,6 +37,7 @@ const UDP_LOADS: [&[(&str, RingLoad)]; 3] = [
         ("nptv6", RingLoad { ipv6: Some(Ipv6Translation::Nptv6), ..MIXED_IPV6 }),
     ],
     &[("udp_jumbo", JUMBO)],
+    &[("udp_policed", RingLoad { is_policed: true, ..SMALL })],
 ];
 const UDP_EXCHANGES: u64 = 10_000;
 const NEW_FLOWS: u64 = 4_000;
@@ -70,6 +71,8 @@ impl Selection {
             "connection" | "tcp_segment" => true,
             "udp" | "new_flow" => kind != Absent,
             "udp_nat" => kind.has_sessions(),
+            // A full run must also work with releases that have no bandwidth limits.
+            "udp_policed" => matches!(kind, Tidegate | TcMode) && !self.loads.is_empty(),
             "idle" => matches!(kind, Tidegate | TcMode),
             _ => matches!(kind, Tidegate | TcMode | Flowtable),
         };
