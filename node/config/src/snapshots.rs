@@ -71,10 +71,11 @@ fn page_parts(root: TableKeys) -> Vec<(String, String)> {
             let description = keys.description.join("\n");
             let (summary, notes) = description.split_once("\n\n").unwrap_or((&description, ""));
             let rows = table(["Key", "Values", "Default", "Description"], rows);
-            parts.push((
-                if path.is_empty() { "top".to_owned() } else { path },
-                format!("{summary}\n\n{rows}\n{notes}"),
-            ));
+            let text = format!("{summary}\n\n{rows}\n{notes}");
+            // A table that several keys share is described once.
+            if parts.iter().all(|(_, earlier)| *earlier != text) {
+                parts.push((if path.is_empty() { "top".to_owned() } else { path }, text));
+            }
         }
     }
     parts

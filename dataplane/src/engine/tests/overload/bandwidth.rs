@@ -92,7 +92,8 @@ fn saturated_host_resolves_connects_and_acknowledges() {
     assert_eq!(lab.verdict(OUT, udp(true, 4002, 53, 40)), Verdict::Transmit(IN));
     assert_eq!(lab.verdict(IN, udp(false, 4002, 53, 400)), Verdict::Transmit(OUT));
     let error = icmp_error(CLIENT, SERVER, 3, 4, &download());
-    assert!((550..572).contains(&count_passing(&mut lab, OUT, &error)));
+    // The errors get what the opening packets above have left of the allowance.
+    assert_eq!(count_passing(&mut lab, OUT, &error), (32_000 - 2 * 1_000 - 3 * 40 - 68_usize).div_ceil(56));
 }
 
 #[test]

@@ -5,7 +5,11 @@ use crate::fastpath::FastPathMemory;
 
 /// Creates a node with a fast path on all interfaces, which prefers provider A.
 pub(super) fn site_with_fastpath(nat: &str) -> (Site, FastPathMemory) {
-    let (mut site, fastpath) = (Site::standalone(OneZone, nat), FastPathMemory::for_test(1000));
+    with_fastpath(Site::standalone(OneZone, nat))
+}
+
+fn with_fastpath(mut site: Site) -> (Site, FastPathMemory) {
+    let fastpath = FastPathMemory::for_test(1000);
     let state = &mut site.active().engine.shard_state;
     state.attach_fastpath(fastpath);
     state.set_fastpath_ports([Lan.port(), WAN1, WAN2].into_iter().collect());
@@ -52,7 +56,7 @@ fn session_with_lost_uplink_is_not_offloaded() {
 // Fails if the fast path keeps answering from the old public prefix after the client has moved to the other.
 #[test]
 fn inbound_session_leaves_the_fast_path_with_its_prefix() {
-    let (mut site, fastpath) = site_with_fastpath(&PREFIX_NAT.replace("backup", "outside"));
+    let (mut site, fastpath) = with_fastpath(Site::standalone(TwoZones, PREFIX_NAT));
     let [first, second] = [PUBLIC_A, PUBLIC_B].map(|public| inbound(V6, proto::UDP, public, 4000));
     let flow = site.open(ProviderA, first);
     assert_eq!([first, second].map(|it| forwards(&fastpath, &it)), [true, false]);

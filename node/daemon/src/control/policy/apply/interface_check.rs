@@ -334,7 +334,8 @@ mod tests {
 
     #[test]
     fn rate_for_a_whole_advertised_prefix_draws_a_warning() {
-        let config = "[[port]]\nname = 'lan'\nzone = 'guests'\n[[port]]\nname = 'wan'\nzone = 'outside'\n";
+        let config = "[[port]]\nname = 'lan'\nzone = 'guests'\ninterface = 'eth0'\n\
+            [[port]]\nname = 'wan'\nzone = 'outside'\ninterface = 'eth1'\n";
         let ports =
             tidegate_config::parse("/n.toml".as_ref(), format!("policy = 'p'\n{config}")).unwrap().ports;
         let count = |zone: &str, prefix_len: u8| {
