@@ -82,8 +82,7 @@ fn guest_network_of_the_guide_is_limited() {
     connection.assert_limited("upload", 2);
     connection.assert_limited("download", 10);
 
-    let rates =
-        "limit guests: upload 2 Mbit/s, download 10 Mbit/s per source; upload 50 Mbit/s, download 200";
+    let rates = "limit guests: per source (upload 2 Mbit/s, download 10 Mbit/s), in total (upload 50 Mbit/s";
     let id = lab.sessions(&["--destination-port", "7000"]).unwrap()[0]["id"].as_str().unwrap().to_owned();
     let (from, to) = (connection.client.local_addr().unwrap().to_string(), lab.server_v6(7000).to_string());
     for command in [

@@ -68,11 +68,11 @@ pub(crate) fn bandwidth_limit_details(limit: &NamedLimit) -> BandwidthLimitDetai
     let rates: Vec<String> = [(limit.bandwidth_per_source, "per source"), (limit.bandwidth, "in total")]
         .into_iter()
         .filter(|(bandwidth, _)| bandwidth.is_limited())
-        .map(|(bandwidth, scope)| format!("{bandwidth} {scope}"))
+        .map(|(bandwidth, scope)| format!("{scope} ({bandwidth})"))
         .collect();
     BandwidthLimitDetails {
         name: limit.name.to_string(),
-        rates: rates.join("; "),
+        rates: rates.join(", "),
         is_log_only: limit.is_log_only,
     }
 }

@@ -32,11 +32,12 @@ fn configure(node: &mut VirtualAddressLab, groups: &[(u8, PortId)]) {
     node.lab.engine.forwarder.set_virtual_addresses(&mut node.lab.engine.shard_state, Arc::new(addresses));
 }
 
-/// Lets group 2 depart from a node where it is active. Returns which of `VALUES` its last advertisement withdraws.
+/// Lets group 2 depart from a node where it is active. Group 1 is active on the peer. Returns which of `VALUES` its last advertisement withdraws.
 fn withdrawn_by(other_port: PortId, depart: impl FnOnce(&mut VirtualAddressLab)) -> [bool; 3] {
     let mut node = VirtualAddressLab::new();
     configure(&mut node, &[(1, other_port), (2, OUT)]);
     node.active_groups.activate(GroupId(2), 1);
+    node.active_groups.set_active_peer(GroupId(1), Some(2));
     node.collect_announcements(5_000);
     depart(&mut node);
     let [(_, OUT, frame)] = &node.collect_announcements(100)[..] else {

@@ -175,7 +175,9 @@ impl FlowTracer<'_> {
                 (description, true) => trace.add_failed_step(kind, description),
                 (description, false) => trace.add_step(kind, description),
             }
-        } else if let Some(limit) = self.named_limit(trace).filter(|it| it.restricts_sessions()) {
+        } else if let Some(limit) =
+            self.named_limit(trace).filter(|it| it.restricts_sessions() || !it.has_bandwidth())
+        {
             trace.add_step("limit", limits::describe_unreached_limit(limit));
         }
     }
