@@ -9,8 +9,14 @@ use tidegate_lab::sys::StopFlag;
 #[lab_test]
 fn frames_visit_every_flow_and_loss_fails_a_round() {
     let stop = StopFlag::default();
-    let load =
-        RingLoad { flows: 300, frame_lens: &[1_514], has_nat: true, ipv6: None, has_virtual_mac: false };
+    let load = RingLoad {
+        flows: 300,
+        frame_lens: &[1_514],
+        has_nat: true,
+        ipv6: None,
+        has_virtual_mac: false,
+        is_policed: false,
+    };
     let mut ring = Ring::start(ForwarderKind::Tidegate, load, &stop).unwrap();
     let window = Duration::from_millis(300);
     ring.measure(0, window, &stop).unwrap();
