@@ -18,7 +18,7 @@ replication = {}
 limits = {}
 session_ttl.port = [{ id = 1 }]
 aging.early = [{ protocol = "udp", cutoff = "5s" }]
-limit = [{ name = "a", new_per_source = "5/s" }]
+limit = [{ name = "a", new_per_source = "5/s", bandwidth_per_source = {}, bandwidth = {} }]
 group = [{ id = 1, addresses = { a = "192.0.2.254" }, monitors = [{ port = "a" }] }]
 uplink = [{ name = "a", interface = "a", gateway = "192.0.2.1" }]
 virtual_service = [{ name = "a", address = "192.0.2.254", application = "dns" }]

@@ -4,6 +4,7 @@ use super::*;
 use crate::packet::build::{Advertised, HostSettings};
 use tidegate_rules::Nat64Prefix;
 
+const ROUTER_ADVERTISEMENT: u8 = 134;
 const SHARED_RESOLVER: &str = "fd01::53";
 /// The shared resolver, the resolver of group 2 alone, and the NAT64 prefix.
 const VALUES: [&str; 3] = [SHARED_RESOLVER, "fd01::2:53", "64:ff9b::"];
@@ -40,9 +41,10 @@ fn withdrawn_by(other_port: PortId, depart: impl FnOnce(&mut VirtualAddressLab))
     node.active_groups.set_active_peer(GroupId(1), Some(2));
     node.collect_announcements(5_000);
     depart(&mut node);
-    let [(_, OUT, frame)] = &node.collect_announcements(100)[..] else {
-        panic!("expected one advertisement")
-    };
+    let mut adverts = node.collect_announcements(100);
+    // As the standby of group 1, the node also probes its port.
+    adverts.retain(|(_, _, frame)| frame.get(54) == Some(&ROUTER_ADVERTISEMENT));
+    let [(_, OUT, frame)] = &adverts[..] else { panic!("expected one advertisement: {adverts:?}") };
     assert_eq!(frame[60..62], [0, 0], "the router's lifetime");
     VALUES.map(|value| {
         // The option has only the first 96 bits of a prefix.
