@@ -9,6 +9,13 @@ use crate::common::wait_until;
 #[lab_test(repeat_after_stall)]
 fn switchover_loses_no_datagrams() {
     let pair = HaPair::start("haswitch");
+    // A standby that has only just joined must still copy the active node's neighbours.
+    let (standby, plan) = (pair.lab.member(pair.active_and_standby().1).netns(), pair.lab.plan());
+    for host in [&plan.client.ipv4, &plan.server.ipv4] {
+        wait_until("the standby knows the host", || {
+            standby.ip(&format!("neigh show {host}")).unwrap().contains("lladdr")
+        });
+    }
     pair.udp_flow.reset_stats();
     for round in 0..short_or_soak(5, 20) {
         let (active, standby) = pair.active_and_standby();
