@@ -52,7 +52,7 @@ PROMTOOL ?= $(or $(shell command -v promtool),target/promtool)
 
 .PHONY: help setup setup-rust setup-python setup-build quick-build build deb advisories test-deb alerts demo check snapshots \
   test test-build test-unit test-features test-rest test-lab test-lab-rest test-injected-bugs test-release test-all \
-  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test bench bench-instructions lint rustdoc \
+  test-browser upgrade-test compose compose-down compose-test sim drill drill-controls chaos soak vm-test vm-smoke-test arm-test bench bench-instructions lint rustdoc \
   lint-quick fuzz clean test-crates test-kernel test-tc test-slow test-summary check-machine-demo check-machine-test \
   clear-test-times test-programs test-parallel-rest test-serial-rest
 .DEFAULT_GOAL := help
@@ -187,6 +187,10 @@ vm-test: setup-build build ## run `make vm-smoke-test`, and test NIC drivers, VL
 	$(SUDO) cluster-tests/vm/test.sh
 	$(CHECK_SELECTION) $@
 	$(subst run-test.sh,"vm/program.sh stock",$(RUN_TESTS)) $(CARGO_TESTS) --test lab -- fastpath:: tc_mode:: --skip linux_6_3::
+
+arm-test: PACKAGES += gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user kmod cpio
+arm-test: setup-build ## cross-build for 64-bit ARM, and run unit tests and a pair with 4 and 16 kB pages, under QEMU
+	cluster-tests/vm/arm.sh
 
 fuzz: setup-rust ## run every fuzz target, then check that the fuzzers detect the injected bugs
 	cluster-tests/fuzz/run.sh 60

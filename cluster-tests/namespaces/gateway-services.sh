@@ -15,7 +15,7 @@ start_programs() { # NUMBER
   recipe DNS | start_unbound "$node"
   # Only fw1 has a time server of its own.
   { recipe NTP | sed "s/10.1.0.12/10.1.0.1$((3 - $1))/"; [ "$1" = 2 ] || echo 'local stratum 3'; } | start_chrony "$node"
-  recipe DHCP | sed "/this-server-name/s/fw-1/fw-$1/; s|/var/lib/kea|$dir/$node|; s|/usr/lib/x86_64-linux-gnu|$libraries|" \
+  recipe DHCP | sed "/this-server-name/s/fw-1/fw-$1/; s|/var/lib/kea|$dir/$node|; s/ARCH/$(uname -m)/; s|/usr/lib|$tools&|" \
     >"$dir/$node/kea.conf"
   start "$node" kea-dhcp4 -c "$dir/$node/kea.conf"
 }

@@ -84,14 +84,16 @@ start_pair() {
   expect "the nodes are in sync" soon is_in_sync
 }
 
-# FROM SEEN-AS: starts a slow TCP transfer from `left` to `right`, and checks the source address that the server sees.
+# FROM SEEN-AS [NAT64-PREFIX]: starts a slow TCP transfer from `left` to $transfer_port of `right`, and checks the source
+# address that the server sees.
+transfer_port=5201
 start_transfer() {
-  $left iperf3 -c 10.0.2.10 -B "$1" -b 1M -l 8K -t 600 >/run/iperf.log 2>&1 &
+  $left iperf3 -c "${3:-}10.0.2.10" -p $transfer_port -B "$1" -b 1M -l 8K -t 600 >/run/iperf.log 2>&1 &
   transfer=$!
-  expect "the server sees a TCP connection from $2" soon sh -c "$right ss -tnH 'sport = :5201' | grep -cwF $2 | grep -qx 2"
+  expect "the server sees a TCP connection from $2" soon sh -c "$right ss -tnH 'sport = :$transfer_port' | grep -cwF $2 | grep -qx 2"
   expect "the transfer runs" transfer_continues
 }
-received() { $right ss -tinH 'sport = :5201' | grep -o 'bytes_received:[0-9]*' | cut -d: -f2 | sort -n | tail -1; }
+received() { $right ss -tinH "sport = :$transfer_port" | grep -o 'bytes_received:[0-9]*' | cut -d: -f2 | sort -n | tail -1; }
 # Succeeds once the transfer, which must still be running, has moved another 250 kB.
 transfer_continues() {
   local target=$(($(received) + 250000))

@@ -17,7 +17,7 @@ for card in /sys/class/net/eth*; do
   read -r _ _ _ _ wire end < <(tr : ' ' <"$card/address")
   ip link set "$(basename "$card")" name "hub${wire#0}$([ "$end" = 01 ] && echo a || echo b)"
 done
-echo booted >/dev/ttyS1
+echo booted >"/dev/$SECOND_SERIAL"
 bash /payload/command </dev/null
 code=$?
 # Notices about the CPU's vulnerabilities also contain "WARNING", but do not begin with it.

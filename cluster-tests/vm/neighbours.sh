@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests 2,000 hosts on one interface while the kernel's neighbour table is limited to 512 entries per address family.
-# Each host sends a request over IPv4 and IPv6, and every host must get its replies.
+# Each host sends a request over IPv4 and IPv6, and every host must get its replies. Then more hosts than
+# the table holds send at once, and `status` must name the limit.
 set -u
 hosts="red green"
 . "$(dirname "$0")/node.sh"
@@ -75,6 +76,27 @@ server_pid=$!
 check yes red 2 "before the 2,000 hosts send"
 ip netns exec red python3 /run/ask.py || { echo "WRONG: some hosts received no reply"; failed=1; }
 check yes red 2 "after the 2,000 hosts have sent"
+# Until now, the table has only been full of entries that the kernel could evict.
+for family in ipv4 ipv6; do
+  if tidegate status | grep "$family.neigh.default.gc_thresh3"; then echo "WRONG: a false alarm"; failed=1; fi
+done
+
+$node sysctl -qw net.ipv{4,6}.neigh.p1.base_reachable_time_ms=600000
+ip netns exec red python3 - <<'P'
+import socket, time
+for host in range(1, 801):
+    for family, own, to in ((socket.AF_INET, f"10.1.{1 + host // 200}.{1 + host % 200}", "10.0.2.10"),
+                            (socket.AF_INET6, f"fd00:1::1:{host}", "fd00:2::10")):
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.bind((own, 0))
+            sock.sendto(b"x", (to, 7))
+    time.sleep(0.02)
+P
+for family in ipv4 ipv6; do says "net.$family.neigh.default.gc_thresh3" tidegate status; done
+says 'state: *degraded' tidegate status
+sysctl -qw net.ipv{4,6}.neigh.default.gc_thresh3=8192
+ip netns exec red python3 /run/ask.py || { echo "WRONG: some hosts received no reply with a larger table"; failed=1; }
+says 'state: *ok' tidegate status
 kill $server_pid
 stop
 exit $failed

@@ -1,35 +1,44 @@
 #!/usr/bin/env bash
 # Runs a script as root in an emulated Debian machine, to test kernels and NIC drivers that this machine does not have.
 #
-#   run.sh KERNEL SCRIPT [ARGUMENT...]
+#   run.sh KERNEL [SCRIPT [ARGUMENT...]]
 #
-# KERNEL is `stock` (Debian 12), `backports` (bookworm-backports), `trixie` (Debian 13) or `latest` (trixie-backports). The
-# script finds `tidegate` and `tidegate-lab` of target/release in its PATH, or the `tidegate` that TIDEGATE_BIN names. Its
-# output is shown, and its exit code is returned. An oops, a BUG or a WARNING of the kernel makes it fail.
+# KERNEL is `stock` (Debian 12), `backports` (bookworm-backports), `trixie` (Debian 13), `latest` (trixie-backports), or
+# `arm64` or `arm64-16k` (Debian 13 on ARM). The script finds `tidegate` and `tidegate-lab` of target/release in its PATH, or
+# the `tidegate` that TIDEGATE_BIN names. Its output is shown, and its exit code is returned. An oops, a BUG or a WARNING of
+# the kernel makes it fail. Without a script, the machine is only prepared.
 #
 #   VM_NICS    The NIC models, one for each link (default: "virtio virtio"). Link N connects that NIC, called hubNa, to a
 #              virtio NIC called hubNb. A model is virtio, virtio:QUEUES (multi-queue, with all offloads), igb, e1000e or
 #              vmxnet3. Device options of QEMU may follow a comma. The links reach nothing outside the machine.
 #   VM_CPUS    The number of CPUs (default: 2).
-#   VM_FILE    One more file to copy into /payload.
+#   VM_FILE    One more file or directory to copy into /payload.
 #   VM_RESULT  The file that receives the script's /payload/result.
 #   VM_COUNTS  If set, the machine has one CPU, and its clock advances by 1 ns for each instruction.
 #   VM_ACCEL   `kvm` or `tcg` (default: KVM if it works).
 #
-# Needs root and the packages that `make vm-test` installs. Downloads are kept in target/vm.
+# Needs root and the packages that `make vm-test` installs. Downloads are kept in target/vm and target/vm-arm64.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
-cache=$root/target/vm
-[ $# -ge 2 ] || { sed -n '2,19p' "$0" >&2; exit 2; }
-release=$1 kernel=$cache/$1 script=$(readlink -f "$2")
-shift 2
+[ $# -ge 1 ] || { sed -n '2,20p' "$0" >&2; exit 2; }
+if [[ $1 = arm64* ]]; then
+  architecture=arm64 cache=$root/target/vm-arm64 qemu=qemu-system-aarch64 qemu_package=qemu-system-arm
+  machine=virt cpu=neoverse-n1 serial=ttyAMA
+else
+  architecture=amd64 cache=$root/target/vm qemu=qemu-system-x86_64 qemu_package=qemu-system-x86
+  machine=q35 cpu=Nehalem serial=ttyS
+fi
+release=$1 kernel=$cache/$1
 mkdir -p "$cache"
 . "$here/prepare.sh"
-prepare_qemu
-prepare_root
+prepare_qemu $qemu_package
+prepare_root_$architecture
 prepare_kernel "$release"
 [ -s "$cache/accelerator" ] || find_accelerator "$release" >"$cache/accelerator"
+[ $# -ge 2 ] || exit 0
+script=$(readlink -f "$2")
+shift 2
 
 # QEMU runs in a network namespace of its own, which holds the tap devices of multi-queue NICs.
 run=$(mktemp -d) netns=tg-vm-$$
@@ -40,12 +49,12 @@ ip netns exec "$netns" sysctl -qw net.ipv6.conf.default.disable_ipv6=1
 # The payload disk holds the binaries and the scripts, and takes the exit code back.
 mkdir "$run/payload"
 cp "${TIDEGATE_BIN:-$root/target/release/tidegate}" "$run/payload/tidegate"
-cp "$root/target/release/tidegate-lab" "$here"/*.{sh,py} "$run/payload/"
-[ -z "${VM_FILE:-}" ] || cp "$VM_FILE" "$run/payload/"
+cp "$here"/*.{sh,py} "$run/payload/"
+[ -z "${VM_FILE:-}" ] || cp -r "$VM_FILE" "$run/payload/"
 cp "$script" "$run/payload/"
 (cd "$root" && cp -r --parents {cluster-tests,deploy}/namespaces "$run/payload/")
-# The guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.
-cp /usr/bin/wg{,-quick} "$run/payload/"
+# An x86-64 guest runs the same Debian release as this machine, so it can use this machine's WireGuard tools.
+[ $architecture != amd64 ] || cp "$root/target/release/tidegate-lab" /usr/bin/wg{,-quick} "$run/payload/"
 install -m 755 "$here/first.sh" "$run/init"
 { (cd "$kernel/first" && find . | cpio -o -H newc --quiet); (cd "$run" && echo init | cpio -o -H newc --quiet); } >"$run/initrd"
 { printf 'exec bash /payload/%q' "$(basename "$script")"; [ $# = 0 ] || printf ' %q' "$@"; echo; } >"$run/payload/command"
@@ -72,7 +81,7 @@ for nic in ${VM_NICS-virtio virtio}; do
   link=$((link + 1))
 done
 
-boot_options="console=ttyS0 panic=-1 oops=panic quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests"
+boot_options="console=${serial}0 SECOND_SERIAL=${serial}1 panic=-1 oops=panic quiet loglevel=4 net.ifnames=0 mitigations=off cryptomgr.notests"
 if [ -n "${VM_COUNTS:-}" ]; then
   # Without rdrand, random numbers would dominate a connection's count. A newer model would copy memory with string
   # instructions, whose every iteration counts.
@@ -81,7 +90,7 @@ if [ -n "${VM_COUNTS:-}" ]; then
 elif [ "${VM_ACCEL:-$(cat "$cache/accelerator")}" = kvm ]; then
   accelerator=(-accel kvm -cpu host)
 else
-  accelerator=(-accel tcg,thread=multi -cpu Nehalem)
+  accelerator=(-accel tcg,thread=multi -cpu $cpu)
 fi
 # Ends a machine that does not reach the script in two minutes. init.sh reports that point on the second serial port.
 watch_boot() {
@@ -95,7 +104,7 @@ boot() {
   mkfs.ext4 -q -F -d "$run/payload" "$run/payload.img" 512M >/dev/null
   : >"$run/booted"
   watch_boot &
-  ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" qemu-system-x86_64 -machine q35 "${accelerator[@]}" \
+  ip netns exec "$netns" timeout --foreground -k 10 "${VM_LIMIT_S:-900}" $qemu -machine $machine "${accelerator[@]}" \
     -smp "${VM_CPUS:-2}" -m 2048 -nodefaults -display none -no-reboot -serial stdio -serial "file:$run/booted" "${nics[@]}" \
     -pidfile "$run/pid" -kernel "$kernel/vmlinuz" -initrd "$run/initrd" \
     -append "$boot_options" \

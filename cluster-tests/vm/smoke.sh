@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Takes a pair on veths through its life: traffic, a failover, a restart, and the removal of its interfaces. init.sh
-# fails the run if the kernel complains. Without arguments, the script runs every case.
+# Takes a pair on veths through its life: NAT and NAT64, a failover, a restart, and the removal of its interfaces.
+# init.sh fails the run if the kernel complains. The arguments are the cases to run, by default all of these:
 #
 #   xdp         native XDP
 #   xdp-basic   native XDP without the fast path, which is another build of the program
@@ -10,10 +10,11 @@
 # shellcheck disable=SC2034,SC2154,SC2317 # The sourced files share these variables, and call these functions.
 set -u
 failed=0
-if [ $# = 0 ]; then
-  for case in xdp xdp-basic tc hardened; do
+[ $# != 0 ] || set -- xdp xdp-basic tc hardened
+if [ $# != 1 ]; then
+  for case; do
     echo "== $case on Linux $(uname -r)"
-    bash "$0" $case || failed=1
+    bash "$0" "$case" || failed=1
   done
   exit $failed
 fi
@@ -34,9 +35,17 @@ esac
 sysctl -qw net.core.bpf_jit_harden=$harden
 no_fast_path="[express]\nmode = \"$fast_path\"\n"
 port() { printf '[[port]]\nname = "%s"\nzone = "%s"\ninterface = "%s"\nhook = "%s"\n' "$1" "$1" "$2" $hook; }
-enable_gro() {
+enable_gro_and_nat64() {
   for end in left:0 right:1 left:2 right:3; do ip netns exec ${end%:*} ethtool -K hub${end#*:}b gro on; done
+  for n in 1 2; do ip -n "${netns[n]}" address add fd00:1::$n/64 dev left; done
+  ip -n left address add fd00:1::10/64 dev switch
+  ip -n left route add default via fd00:1::254
+  sed -i 's/left = "10.0.1.254"/left = ["10.0.1.254", "fd00:1::254"]/' /run/policy.toml
+  printf '[[nat64]]\nname = "v6"\nfrom = "left"\nprefix = "fd64::/96"\naddress = "group"\n' >>/run/policy.toml
+  $right iperf3 -s -p 5202 >/dev/null 2>&1 &
+  servers+=" $!"
 }
+nat64_transfer_continues() { transfer_port=5202 transfer=$nat64_transfer transfer_continues; }
 has_mode() { [ "$(at "$1" port list | grep -cw $mode)" = 2 ] || { at "$1" port list; false; }; }
 uses_fast_path() {
   at "$1" status -o json | python3 -c 'import json, sys; sys.exit(json.load(sys.stdin)["express"]["packets"] < 50)'
@@ -55,11 +64,14 @@ LINKS
     has_no '10\.0\.1\.77' at "$1" session list
 }
 
-start_pair "" enable_gro
+start_pair "" enable_gro_and_nat64
 for n in 1 2; do expect "fw-$n uses the mode $mode" has_mode $n; done
 [ $hook/$mode != xdp/tc ] || expect "status gives the reason" eval 'at 1 status | grep -o "TC mode because.*bpf_jit_harden"'
+transfer_port=5202 start_transfer fd00:1::10 10.0.2.254 fd64::
+nat64_transfer=$transfer servers+=" $transfer"
 start_transfer 10.0.1.11 10.0.2.254
 fail_over
+expect "the transfer through NAT64 survives" nat64_transfer_continues
 [ $fast_path = off ] || expect "the transfer uses the fast path" soon uses_fast_path "$survivor"
 if [ $mode = tc ] || has_kernel_function bpf_xdp_metadata_rx_vlan_tag; then
   expect "tagged frames without a port are dropped" drops_tagged_frames "$survivor"

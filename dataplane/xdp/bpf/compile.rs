@@ -1,6 +1,6 @@
 //! Compiles BPF programs with clang. Included by build scripts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
 /// Compiles one program into `OUT_DIR`. On failure, aborts the build and names the packages to install if any
@@ -15,11 +15,8 @@ pub(crate) fn compile(source: &str, clang_args: &[&str], object_name: &str) {
         command.arg("-Werror");
     }
     // The kernel's uapi headers include <asm/types.h>, which Debian installs in a per-architecture directory.
-    let arch = std::env::var("CARGO_CFG_TARGET_ARCH").unwrap_or_default();
-    let multiarch = format!("/usr/include/{arch}-linux-gnu");
-    if Path::new(&multiarch).is_dir() {
-        command.arg(format!("-I{multiarch}"));
-    }
+    // The programs do not depend on the architecture, so a cross build also uses the headers of this machine.
+    command.arg(format!("-I/usr/include/{}-linux-gnu", std::env::consts::ARCH));
     let output = command.args(clang_args).args(["-c", source, "-o"]).arg(object_path).output();
     let output = match output {
         Ok(output) => output,

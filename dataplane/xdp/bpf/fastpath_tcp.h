@@ -23,8 +23,12 @@
 #define FLAG_ECE 0x40
 #define FLAG_CWR 0x80
 
-// A compiler barrier that keeps stores in program order. The engines read in the opposite order.
-#define compiler_barrier() asm volatile("" ::: "memory")
+// Keeps the stores before it ahead of those after it, also on a CPU that reorders stores. The engines read in the
+// opposite order. BPF has no fence, but an atomic operation that returns its result is one (BPF_FETCH).
+static __always_inline void memory_barrier(struct direction_state *own)
+{
+	asm volatile("" : : "r"(__sync_fetch_and_add(&own->traffic, 0)) : "memory");
+}
 
 // Returns how far a sequence or acknowledgement number may lie behind the newest one: half of what the engine
 // allows. The other half covers segments that only the engine has seen; see `max_fastpath_seq_lag` in
@@ -201,24 +205,28 @@ static __always_inline enum track_result track_tcp(struct tcphdr *tcp, void *end
 		own->max_window = window;
 	if (phase == own->phase)
 		return ACCEPTED;
-	compiler_barrier();
+	own->last_seen_ms = now_ms;
+	memory_barrier(own);
 	own->phase = phase;
+	// The engine reads the phase only when it has taken a count, so the count must not arrive first.
+	memory_barrier(own);
 	return PHASE_CHANGED;
 }
 
 // Flags a fast-path entry as dirty after its TCP phase has changed, so that the engine reads the entry in its
 // next pass.
-static __always_inline void mark_entry_dirty(__u32 index)
+static __always_inline void mark_entry_dirty(struct direction_state *own, __u32 index)
 {
 	__u32 page = index / (MARKS_PER_GROUP * MARKS_PER_GROUP);
 	struct dirty_marks *marks = bpf_map_lookup_elem(&express_marks, &page);
 
 	if (!marks)
 		return;
-	// The barrier makes the verifier see the bounds on the same register that is used as the index.
+	memory_barrier(own);
+	// This makes the verifier see the bounds on the same register that is used as the index.
 	asm volatile("" : "+r"(index));
 	index &= MARKS_PER_GROUP * MARKS_PER_GROUP - 1;
 	marks->entries[index] = 1;
-	compiler_barrier();
+	memory_barrier(own);
 	marks->groups[index / MARKS_PER_GROUP] = 1;
 }

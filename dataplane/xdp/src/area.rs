@@ -324,7 +324,7 @@ impl WorkerArea {
 
     /// Returns an empty ledger that can hold all frames of this area.
     pub(crate) fn new_ledger(&self) -> FrameLedger {
-        FrameLedger::new(self.first_frame_number + self.frame_count())
+        FrameLedger::new(self.first_frame_number..self.first_frame_number + self.frame_count())
     }
 
     /// Returns true if the frame lies in this area.

@@ -206,7 +206,8 @@ fn is_permission_error(e: &io::Error) -> bool {
 
 fn socket_advice(e: &io::Error) -> &'static str {
     if e.raw_os_error() == Some(libc::EBUSY) {
-        "\nAnother process has an AF_XDP socket on that queue (see `ss --xdp -p`); stop that process"
+        "\nThe kernel reports that the queue is in use. If another daemon has an AF_XDP socket on it (see \
+         `ss --xdp -p`), stop that daemon"
     } else {
         capability_advice(is_permission_error(e))
     }

@@ -260,7 +260,7 @@ pub struct FrameAudit {
     pub free_in_pools: u32,
     /// Frames that queues hold: lent to the kernel, staged for transmission, or kept by an in-process port.
     pub held_by_queues: u32,
-    /// Frames in the handover rings between workers.
+    /// Frames on their way from one worker to another.
     pub in_handover_rings: u32,
     /// Frames waiting for neighbour resolution or a first fragment.
     pub awaiting_neighbour_or_fragment: u32,

@@ -42,6 +42,10 @@ pub enum Condition {
     RoutesNotTracked {
         error: String,
     },
+    /// New hosts are unreachable, because the kernel's [neighbour table](limits.md#neighbours) is full.
+    NeighbourTableFull {
+        family: &'static str,
+    },
     /// A [routing rule](limits.md#routing-rules) makes the default route unusable for transit traffic.
     RoutingRuleDrops(String),
     /// Nothing on this node answers for a [virtual service](../operating/gateway-services.md).
@@ -386,6 +390,16 @@ impl Condition {
                 Nothing,
                 "Tidegate is still reading the kernel's routes, and some packets may take outdated routes",
                 "if this lasts for a minute, look for a flapping interface or BGP session",
+            ),
+            Self::NeighbourTableFull { family } => own(
+                "neighbour_table_full",
+                Warning,
+                Nothing,
+                &format!(
+                    "packets to new hosts are dropped, because the kernel's neighbour table has reached \
+                     `net.{family}.neigh.default.gc_thresh3`"
+                ),
+                "raise that sysctl above the number of addresses on the attached networks",
             ),
             Self::RoutesNotTracked { error } => own(
                 "routes_not_tracked",

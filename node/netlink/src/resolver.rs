@@ -19,9 +19,10 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage};
+use rustix::io::Errno;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tidegate_dataplane::addr::{Addr, Mac};
 use tidegate_dataplane::route::PortId;
@@ -50,6 +51,31 @@ pub struct ResolverStats {
     pub dropped_requests: AtomicU64,
     /// Requests that the kernel refused.
     pub refused_by_kernel: AtomicU64,
+    /// The last time that a next hop could not be resolved because the kernel's table was full, for IPv4 and IPv6.
+    table_full_at: Mutex<[Option<Instant>; 2]>,
+}
+
+impl ResolverStats {
+    /// Returns the families, as `ipv4` and `ipv6`, whose table has had no room for a next hop within `period`.
+    pub fn full_tables(&self, period: Duration) -> impl Iterator<Item = &'static str> {
+        let full_at = *self.table_full_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_recent = move |at: Instant| at.elapsed() < period;
+        ["ipv4", "ipv6"]
+            .into_iter()
+            .zip(full_at)
+            .filter_map(move |(name, at)| at.is_some_and(is_recent).then_some(name))
+    }
+
+    fn record_refusal(&self, request: NeighbourRequest, code: i32) {
+        self.refused_by_kernel.fetch_add(1, Ordering::Relaxed);
+        // No packet waits for an entry that another node has shared.
+        if code == -Errno::NOBUFS.raw_os_error()
+            && !matches!(request.operation, NeighbourOperation::Install(_))
+        {
+            let mut full_at = self.table_full_at.lock().unwrap_or_else(PoisonError::into_inner);
+            full_at[usize::from(request.address.is_ipv6())] = Some(Instant::now());
+        }
+    }
 }
 
 /// The operation requested for a neighbour.
@@ -162,7 +188,7 @@ async fn run_resolver(
                 probes
             }
         };
-        for NeighbourRequest { ifindex, address, operation } in requests {
+        for request @ NeighbourRequest { ifindex, address, operation } in requests {
             if connection.is_none() {
                 connection = connect_rtnetlink();
             }
@@ -170,7 +196,7 @@ async fn run_resolver(
             match apply_operation(handle, ifindex, address, operation).await {
                 Ok(()) => {}
                 Err(NetlinkRequestError::Refused(code)) => {
-                    stats.refused_by_kernel.fetch_add(1, Ordering::Relaxed);
+                    stats.record_refusal(request, code);
                     tracing::debug!(%address, link = ifindex, code, "the kernel refused a neighbour request");
                 }
                 Err(NetlinkRequestError::ConnectionBroken) => connection = None,

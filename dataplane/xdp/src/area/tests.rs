@@ -8,7 +8,7 @@ const SMALL_CONFIG: UmemConfig = UmemConfig { worker_count: 2, frames_per_worker
 #[test]
 fn frames_have_unique_number_and_owner() {
     let (area, pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-    let mut seen = FrameLedger::new(area.frames_total());
+    let mut seen = FrameLedger::new(0..area.frames_total());
     for (worker, pool) in pools.iter().enumerate() {
         assert_eq!(pool.len(), 8);
         for frame in pool {
@@ -24,7 +24,7 @@ fn frames_have_unique_number_and_owner() {
 #[test]
 fn buffer_not_lent_is_rejected() {
     let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-    let mut lent = FrameLedger::new(area.frames_total());
+    let mut lent = FrameLedger::new(0..area.frames_total());
     let frame = pools[1].pop().unwrap();
     let number = area.frame_number(&frame);
     assert!(area.worker_areas[1].reclaim_buffer(&mut lent, frame.0).is_none());
@@ -38,7 +38,7 @@ fn buffer_not_lent_is_rejected() {
 #[test]
 fn packet_at_nonstandard_offset_is_realigned() {
     let (area, mut pools) = UmemArea::new(SMALL_CONFIG).unwrap();
-    let mut lent = FrameLedger::new(area.frames_total());
+    let mut lent = FrameLedger::new(0..area.frames_total());
     let mut frame = pools[1].pop().unwrap();
     let number = area.frame_number(&frame);
     assert!(frame.write(&[9; 80]));
@@ -108,7 +108,7 @@ fn invalid_frame_layouts_are_rejected() {
 fn jumbo_frames_have_unique_number_and_owner() {
     let (area, pools) = UmemArea::new(SMALL_CONFIG).unwrap();
     assert!(!pools.iter().flatten().any(PortFrame::is_jumbo));
-    let mut seen = FrameLedger::new(area.frames_total() + 2 * UmemArea::JUMBO_FRAMES_PER_WORKER);
+    let mut seen = FrameLedger::new(0..area.frames_total() + 2 * UmemArea::JUMBO_FRAMES_PER_WORKER);
     for worker in 0..2 {
         let mut pool = area.take_jumbo_pool(worker);
         assert!(pool[0].write(&[1; JUMBO_FRAME_CAPACITY]));

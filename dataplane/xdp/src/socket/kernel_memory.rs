@@ -14,7 +14,7 @@ const DESCRIPTOR_BYTES: u64 = 16;
 const ADDRESS_BYTES: u64 = 8;
 
 /// Returns the bytes that the kernel allocates for one socket that registers `frames` frames of `frame_bytes`
-/// each. The sizes are those of x86-64. The frames themselves belong to the process and are not included.
+/// each. The sizes are those of a kernel with 4 kB pages. The frames themselves belong to the process and are not included.
 pub(crate) fn estimate_kernel_memory_bytes(frames: u32, frame_bytes: u32, rings: RingSizes) -> u64 {
     let pool: u64 = kvmalloc_bytes(u64::from(frames) * POOL_ENTRY_BYTES)
         + kvmalloc_bytes(u64::from(rings.tx) * DESCRIPTOR_BYTES);

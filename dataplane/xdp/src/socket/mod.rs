@@ -10,6 +10,7 @@
 //!   completion rings. One [`XskQueue`] owns all of them and drops its fields in the correct order.
 //! - The file descriptor is private. It is found as the one AF_XDP socket that creation adds to
 //!   /proc/self/fd, under a process-wide lock.
+//! - Its libbpf can fail to find the interface's XDP program: see `libbpf_links`.
 //! - A kick panics if the interface has been deleted. That panic is caught: see `send_staged`.
 //! - Error codes are negative, and a kick does not report whether it left frames in the ring (in copy mode it
 //!   sends 32 frames). [`PacketIo::flush`] issues its own kicks until the ring is drained.
@@ -17,6 +18,7 @@
 mod batch_tx;
 mod fill;
 mod kernel_memory;
+mod libbpf_links;
 mod mode;
 mod multi_buffer;
 mod panic_filter;
@@ -455,7 +457,7 @@ impl PacketIo for XskQueue {
             .chain(self.unreaped_batch_tx_frames.drain(..))
             .collect();
         let area = Arc::clone(&self.umem_area);
-        let lent = std::mem::replace(&mut self.frames_lent_to_kernel, FrameLedger::new(0));
+        let lent = std::mem::replace(&mut self.frames_lent_to_kernel, FrameLedger::new(0..0));
         let ((ifindex, queue), mode) = (self.ifindex_and_queue, self.mode);
         // In copy mode, closing waits until the kernel has no packet in flight towards these rings.
         drop(self);

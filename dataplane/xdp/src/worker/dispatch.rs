@@ -2,7 +2,7 @@
 //! and returning frames to their pools.
 
 use super::bond::{ActiveMember, BondEgress};
-use super::mesh::{HANDOVER_RING_SIZE, HandoverFrame};
+use super::mesh::{HandoverFrame, RING_SIZE_MAX};
 use super::neighbour_queue::HELD_FRAME_RETRY_INTERVAL_MS;
 use super::{TransmitPath, VLAN_TAG_LEN, Worker};
 use crate::area::{PortFrame, UmemArea};
@@ -68,7 +68,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             let from = (self.handover_round_robin_index + i) % n;
             // The loop needs a bound: frames passed for transmission do not fill the batch, and the other
             // worker may keep adding them.
-            for _ in 0..HANDOVER_RING_SIZE {
+            for _ in 0..RING_SIZE_MAX {
                 if batch.is_full() {
                     break;
                 }
@@ -287,16 +287,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         if owner == usize::from(self.worker_index) {
             return self.jumbo_pool.release(frame, &mut self.free_frames);
         }
-        match self.inter_worker_rings.freed_frames_out[owner].push(frame) {
-            Ok(()) => self.inter_worker_rings.wakers[owner].wake_if_short_of_frames(),
-            // Unreachable: the return ring has a slot for every frame of the owner. The frame is not leaked
-            // by keeping it in this worker's pool, because it returns to its owner the next time it is freed.
-            // Sockets refuse it in the meantime.
-            Err(rtrb::PushError::Full(frame)) => {
-                debug_assert!(false, "return ring full");
-                self.jumbo_pool.release(frame, &mut self.free_frames);
-            }
-        }
+        self.inter_worker_rings.return_frame(owner, frame);
     }
 
     /// Frees the frames whose transmission has completed. Returns true if there were any.

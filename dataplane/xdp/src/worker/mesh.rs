@@ -2,19 +2,27 @@
 //!
 //! Each ordered pair of workers has two single-producer rings: one for handovers, and one for returning
 //! frames to their owner. If a handover ring is full, the frame is dropped as `handover_full`, because the
-//! other worker is overloaded and blocking would only spread the overload. A return ring is never full,
-//! because it has a slot for every ordinary frame and every jumbo frame of the owner.
+//! other worker is overloaded and blocking would only spread the overload. If a return ring is full, the frame
+//! waits with the worker that freed it, which tries again in each pass.
 
-use crate::area::{PortFrame, UmemArea};
+use crate::area::PortFrame;
 use crate::sys::EventFd;
-use rtrb::{Consumer, Producer, RingBuffer};
+use rtrb::{Consumer, Producer, PushError, RingBuffer};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use tidegate_dataplane::route::PortId;
 
-/// Capacity of the handover ring between two workers: eight batches, or half a millisecond of work.
-pub(crate) const HANDOVER_RING_SIZE: usize = 512;
+/// The largest capacity of a ring between two workers: eight batches, or half a millisecond of work.
+pub(super) const RING_SIZE_MAX: usize = 512;
+/// The total capacity of the rings of one kind that lead to a worker. With a fixed size for each ring, memory would grow
+/// with the square of the number of workers.
+const INBOUND_SLOTS_MAX: usize = 16_384;
+
+/// Returns the capacity of each ring in a mesh of `workers` workers.
+pub(crate) fn ring_size(workers: usize) -> usize {
+    (INBOUND_SLOTS_MAX / workers).min(RING_SIZE_MAX)
+}
 
 /// A frame passed from one worker to another.
 pub(super) enum HandoverFrame {
@@ -72,7 +80,7 @@ impl WorkerWaker {
 
     /// Wakes the worker if it is sleeping and has run out of free frames.
     #[inline]
-    pub(super) fn wake_if_short_of_frames(&self) {
+    fn wake_if_short_of_frames(&self) {
         if self.is_short_of_frames.load(Ordering::Relaxed) {
             self.wake();
         }
@@ -119,19 +127,17 @@ pub(crate) struct WorkerRings {
     pub(super) wakers: Arc<[WorkerWaker]>,
     pub(super) handover_out: Vec<Producer<HandoverFrame>>,
     pub(super) inbound_handover_rings: Vec<Consumer<HandoverFrame>>,
-    pub(super) freed_frames_out: Vec<Producer<PortFrame>>,
+    freed_frames_out: Vec<Producer<PortFrame>>,
     pub(super) freed_frame_consumers: Vec<Consumer<PortFrame>>,
+    /// Other workers' frames that found their return ring full, each with its owner. A worker that does not empty its
+    /// return rings hands nothing over either, so these are at most the frames that were handed over or held here.
+    pub(super) unreturned_frames: Vec<(usize, PortFrame)>,
 }
 
 impl WorkerRings {
     /// Creates the full mesh of rings between `wakers.len()` workers. Returns one `WorkerRings` per worker.
-    pub(crate) fn full_mesh(
-        wakers: &Arc<[WorkerWaker]>,
-        frames_per_worker: u32,
-        handover_ring_size: usize,
-    ) -> Vec<WorkerRings> {
+    pub(crate) fn full_mesh(wakers: &Arc<[WorkerWaker]>, ring_size: usize) -> Vec<WorkerRings> {
         let n = wakers.len();
-        let return_ring_size: usize = frames_per_worker as usize + UmemArea::JUMBO_FRAMES_PER_WORKER as usize;
         let mut rings: Vec<WorkerRings> = (0..n)
             .map(|_| WorkerRings {
                 wakers: Arc::clone(wakers),
@@ -139,19 +145,38 @@ impl WorkerRings {
                 inbound_handover_rings: Vec::new(),
                 freed_frames_out: Vec::new(),
                 freed_frame_consumers: Vec::new(),
+                unreturned_frames: Vec::with_capacity((n - 1) * ring_size),
             })
             .collect();
         for from in 0..n {
             for to in 0..n {
-                let is_self = from == to;
-                let (p, c) = RingBuffer::new(if is_self { 1 } else { handover_ring_size });
+                let size = if from == to { 1 } else { ring_size };
+                let (p, c) = RingBuffer::new(size);
                 rings[from].handover_out.push(p);
                 rings[to].inbound_handover_rings.push(c);
-                let (p, c) = RingBuffer::new(if is_self { 1 } else { return_ring_size });
+                let (p, c) = RingBuffer::new(size);
                 rings[from].freed_frames_out.push(p);
                 rings[to].freed_frame_consumers.push(c);
             }
         }
         rings
+    }
+
+    /// Sends another worker's frame back to it, or keeps the frame for [`WorkerRings::retry_unreturned_frames`].
+    #[inline]
+    pub(super) fn return_frame(&mut self, owner: usize, frame: PortFrame) {
+        match self.freed_frames_out[owner].push(frame) {
+            Ok(()) => self.wakers[owner].wake_if_short_of_frames(),
+            Err(PushError::Full(frame)) => self.unreturned_frames.push((owner, frame)),
+        }
+    }
+
+    /// Tries once more to return each frame that found its return ring full.
+    pub(super) fn retry_unreturned_frames(&mut self) {
+        // `return_frame` appends a frame that must wait longer, so going backwards visits each frame once.
+        for index in (0..self.unreturned_frames.len()).rev() {
+            let (owner, frame) = self.unreturned_frames.swap_remove(index);
+            self.return_frame(owner, frame);
+        }
     }
 }

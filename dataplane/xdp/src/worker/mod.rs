@@ -28,7 +28,7 @@ mod segments;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mesh::{HANDOVER_RING_SIZE, WorkerRings, WorkerWaker};
+pub(crate) use mesh::{WorkerRings, WorkerWaker, ring_size};
 pub(crate) use segments::{DeviceAndVlan, DeviceQueue, VLAN_TAG_LEN};
 
 use crate::area::{PortFrame, UmemArea};
@@ -296,6 +296,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         self.wake_pending_workers();
         did_work |= self.reclaim_sent_frames();
+        self.inter_worker_rings.retry_unreturned_frames();
         self.reclaim_frames_freed_elsewhere();
         self.refill_rx_buffers();
         self.inter_worker_rings.wakers[usize::from(self.worker_index)].count_loop_pass();
@@ -321,10 +322,11 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             waker.mark_awake(false);
             return false;
         }
-        // `poll` does not report frames that are still waiting to be transmitted, so sleep only briefly if
-        // there are any.
-        let is_tx_pending = self.queues.iter().any(|q| q.packet_io.has_unpollable_work());
-        let timeout_ms = if is_tx_pending {
+        // `poll` does not report frames that are still waiting to be transmitted or returned, so sleep only
+        // briefly if there are any.
+        let has_waiting_frames = self.queues.iter().any(|q| q.packet_io.has_unpollable_work())
+            || !self.inter_worker_rings.unreturned_frames.is_empty();
+        let timeout_ms = if has_waiting_frames {
             1
         } else {
             self.idle_config.max_sleep_ms.min(self.replication_poll_delay_ms).max(1)
@@ -392,6 +394,9 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         for frame in self.neighbour_queue.frames().chain(self.fragment_queue.frames()) {
             auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::Held);
+        }
+        for (_, frame) in &self.inter_worker_rings.unreturned_frames {
+            auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::InRing);
         }
         // A ring can only be inspected by reading from it, so returned frames are moved to the pool as they
         // are counted. The other workers are paused and add nothing in the meantime.

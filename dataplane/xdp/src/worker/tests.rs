@@ -182,7 +182,7 @@ impl WorkerRig {
             now: 0,
         };
         for ((worker_index, free_frames), inter_worker_rings) in
-            (0..).zip(pools).zip(WorkerRings::full_mesh(&wakers, frames, TEST_HANDOVER_RING_SIZE))
+            (0..).zip(pools).zip(WorkerRings::full_mesh(&wakers, TEST_HANDOVER_RING_SIZE))
         {
             let (command_sender, commands) = sync_channel(8);
             rig.commands.push(command_sender);

@@ -119,7 +119,7 @@ fn second_daemon_does_not_take_over_at_either_hook() {
         set_gro(second_gro);
         let error = run_in_netns(&lab.node_netns, move || second.open(&VethLab::port_spec(OUTSIDE_PORT)))
             .unwrap_err();
-        assert!(error.to_string().contains("Another process"), "{error}");
+        assert!(error.to_string().contains("the queue is in use"), "{error}");
         assert!(udp_echo_succeeds(&lab, "10.77.2.2", 4));
     }
 }

@@ -5,6 +5,7 @@ use crate::readiness::silent_ports;
 use crate::redundancy::report as group_report;
 use crate::services::virtual_services::{describe_missing_addresses, describe_unanswered_services};
 use crate::telemetry::log_queue;
+use std::time::Duration;
 use tidegate_api as api;
 use tidegate_config::Config;
 use tidegate_config::local_sockets::port_forward_conflict_warnings;
@@ -14,6 +15,9 @@ use tidegate_rules::RedundancyGroup;
 use tidegate_sync::format::Format;
 use tidegate_util::{lock, pending_writes};
 use tidegate_workers::metrics::MetricsSnapshot;
+
+/// Time after the kernel has last refused a neighbour for which the node stays degraded.
+const NEIGHBOUR_TABLE_FULL_DURATION: Duration = Duration::from_secs(30);
 
 /// The parts of `status` from which conditions follow.
 pub(crate) struct StatusDetails<'a> {
@@ -104,6 +108,8 @@ fn add_dataplane_conditions(node: &Node, details: &StatusDetails<'_>, conditions
     let behind_s: Option<u64> =
         node.core.kernel_mirror.status().behind_since.map(|since| since.elapsed().as_secs());
     conditions.extend(behind_s.filter(|seconds| *seconds > 0).map(|_| Condition::RoutesBehind));
+    let full_tables = node.core.neighbour_resolver.stats().full_tables(NEIGHBOUR_TABLE_FULL_DURATION);
+    conditions.extend(full_tables.map(|family| Condition::NeighbourTableFull { family }));
     conditions.extend(node.zone_services_status.enforcement_error().map(Condition::ServicesNotEnforced));
     let inherited: Vec<String> = node.zone_services_status.ports_with_inherited_advertisements();
     conditions.extend(inherited.into_iter().map(|port| Condition::AcceptRaUnset { port }));

@@ -12,7 +12,7 @@ use std::sync::OnceLock;
 
 /// Descriptive and management keys, which are valid in any entry and do not affect traffic.
 const DESCRIPTIVE_KEYS: &str = "uuid comment comments description color visibility tagging tags label global-label \
-    fabric-object category id";
+    fabric-object fabric-object-source fabric-force-sync=disable category id";
 
 /// The keys that apply a shaper.
 const SHAPER_KEYS: [&str; 7] = [
@@ -69,6 +69,7 @@ pub(super) static POLICY_SCHEMA: KeySchema = KeySchema::new(
      radius-mac-auth-bypass radius-ip-auth-bypass geoip-anycast geoip-match port-preserve port-random \
      inbound outbound natinbound natoutbound vpntunnel wanopt-detection wanopt-passive-opt \
      ztna-tags-match-logic ztna-device-ownership=disable ztna-status=disable ztna-policy-redirect=disable \
+     ztna-ems-tag-negate=disable skip-vrf-match=disable \
      reputation-direction reputation-direction6 reputation-minimum=0 reputation-minimum6=0 \
      internet-service=disable internet-service-src=disable internet-service6=disable \
      internet-service6-src=disable internet-service-negate internet-service-src-negate \
@@ -152,7 +153,7 @@ pub(super) static POOL_SCHEMA: KeySchema = KeySchema::new(
      port-per-user=0 privileged-port-use-pba",
     "type source-startip source-endip startport endport port-per-user",
 );
-pub(super) static SCHEDULE_SCHEMA: KeySchema = KeySchema::new("start end day", "");
+pub(super) static SCHEDULE_SCHEMA: KeySchema = KeySchema::new("start end day label-day=none", "");
 pub(super) static ONETIME_SCHEDULE_SCHEMA: KeySchema =
     KeySchema::new("start end start-utc end-utc expiration-days", "");
 pub(super) static SCHEDULE_GROUP_SCHEMA: KeySchema = KeySchema::new("member", "");
@@ -180,8 +181,13 @@ impl KeySchema {
         self
     }
 
-    pub(super) fn handles_all(&self, entry: &ConfigEntry) -> bool {
-        self.find_unsupported(entry, "").into_all().next().is_none()
+    /// Fails with the reason for the first setting of `entry` that is not imported.
+    pub(super) fn require_all_handled(
+        &self,
+        entry: &ConfigEntry,
+        entry_description: &str,
+    ) -> Result<(), String> {
+        self.find_unsupported(entry, entry_description).into_all().next().map_or(Ok(()), |it| Err(it.reason))
     }
 
     /// Returns the settings of `entry` that are not imported. `entry_description` describes the entry in messages, for

@@ -35,18 +35,20 @@ pub(super) fn read_timing(
     let invalid =
         |cause: &str| unsupported("schedule", &format!("schedule {name} cannot be imported: {cause}"));
     let members: Vec<&str> = match vdom.entry("firewall schedule group", name) {
-        Some(group) if keys::SCHEDULE_GROUP_SCHEMA.handles_all(group) => {
+        Some(group) => {
+            keys::SCHEDULE_GROUP_SCHEMA
+                .require_all_handled(group, "a schedule group")
+                .map_err(|it| invalid(&it))?;
             group.values("member").iter().map(String::as_str).collect()
         }
-        _ => vec![name],
+        None => vec![name],
     };
     if !(1..=SCHEDULES_PER_RULE_MAX).contains(&members.len()) {
         return Err(invalid(&format!("a group must have 1 to {SCHEDULES_PER_RULE_MAX} members")));
     }
     if !members.iter().any(|member| is_always(vdom, member)) {
         for member in members {
-            let times: OpenTimes = read_schedule(vdom, member)
-                .ok_or_else(|| invalid("it is not defined, or has missing, invalid or unknown settings"))?;
+            let times = read_schedule(vdom, member).map_err(|cause| invalid(&cause))?;
             let written = writer.write(member, require_zone("schedule")?, &times);
             timing.schedule.push(written.map_err(|cause| invalid(&cause))?);
         }
@@ -71,28 +73,35 @@ fn is_always(vdom: Vdom<'_>, name: &str) -> bool {
         let days: BTreeSet<&String> = schedule.values("day").iter().collect();
         start == end
             && (days.len() == 7 || days.is_empty() && name == "always")
-            && keys::SCHEDULE_SCHEMA.handles_all(schedule)
+            && keys::SCHEDULE_SCHEMA.require_all_handled(schedule, "a schedule").is_ok()
     })
 }
 
 /// Reads a recurring or one-time schedule.
-fn read_schedule(vdom: Vdom<'_>, name: &str) -> Option<OpenTimes> {
-    if let Some(entry) = vdom.entry("firewall schedule recurring", name) {
-        let time = |key: &str| parse_time_of_day(entry.value(key).unwrap_or("00:00"));
-        let (start_s, end_s): (u32, u32) = (time("start")?, time("end")?);
-        let end_s: u32 = stop_at_end_of_day(start_s, end_s).unwrap_or(end_s);
-        let window =
-            |day: &String| Some(window_on(DAY_NAMES.iter().position(|it| it == day)?, start_s, end_s));
-        let weekly = Some(entry.values("day").iter().map(window).collect::<Option<_>>()?);
-        return keys::SCHEDULE_SCHEMA.handles_all(entry).then_some(OpenTimes {
-            weekly,
-            start: None,
-            end: None,
-        });
-    }
-    let entry: &ConfigEntry = vdom.entry("firewall schedule onetime", name)?;
+fn read_schedule(vdom: Vdom<'_>, name: &str) -> Result<OpenTimes, String> {
+    let times = if let Some(entry) = vdom.entry("firewall schedule recurring", name) {
+        keys::SCHEDULE_SCHEMA.require_all_handled(entry, "a schedule")?;
+        read_recurring_times(entry)
+    } else {
+        let entry =
+            vdom.entry("firewall schedule onetime", name).ok_or_else(|| format!("{name} is not defined"))?;
+        keys::ONETIME_SCHEDULE_SCHEMA.require_all_handled(entry, "a schedule")?;
+        read_onetime_times(entry)
+    };
+    times.ok_or_else(|| format!("{name} has missing or invalid times"))
+}
+
+fn read_recurring_times(entry: &ConfigEntry) -> Option<OpenTimes> {
+    let time = |key: &str| parse_time_of_day(entry.value(key).unwrap_or("00:00"));
+    let (start_s, end_s) = (time("start")?, time("end")?);
+    let end_s = stop_at_end_of_day(start_s, end_s).unwrap_or(end_s);
+    let window = |day: &String| Some(window_on(DAY_NAMES.iter().position(|it| it == day)?, start_s, end_s));
+    let weekly = Some(entry.values("day").iter().map(window).collect::<Option<_>>()?);
+    Some(OpenTimes { weekly, start: None, end: None })
+}
+
+fn read_onetime_times(entry: &ConfigEntry) -> Option<OpenTimes> {
     let date = |key: &str| parse_date_time(&entry.values(key).join(" "), &["%H:%M %Y/%m/%d"]);
     let end = date("end").map(|end| date_at_end_of_day(end).unwrap_or(end))?;
-    let times = OpenTimes { weekly: None, start: Some(date("start")?), end: Some(end) };
-    keys::ONETIME_SCHEDULE_SCHEMA.handles_all(entry).then_some(times)
+    Some(OpenTimes { weekly: None, start: Some(date("start")?), end: Some(end) })
 }

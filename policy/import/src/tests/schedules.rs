@@ -223,6 +223,33 @@ fn fortios_nat_does_not_outlast_a_schedule() {
     assert_eq!(["192.0.2.8", "192.0.2.9"].map(is_translated), [false, true], "{}", twins.policy);
 }
 
+/// `show full-configuration` prints these defaults. Fails if one of them removes a permit, if another value is accepted,
+/// or if the summary does not name the key.
+#[test]
+fn fortios_defaults_of_new_releases_keep_permits() {
+    let import_with = |in_schedule: &str, in_policy: &str| {
+        let always =
+            format!("always; day sunday monday tuesday wednesday thursday friday saturday; {in_schedule}");
+        let tables = config_table("firewall schedule recurring", &[&always])
+            + &policy_table(&[&format!("a b all all ALL; accept; schedule always; {in_policy}")]);
+        import_in(BERLIN, Vendor::FortiOs, &tables)
+    };
+    let has_permit = |policy: &str| policy.contains("action = \"permit\"");
+    let defaults = import_with(
+        "label-day none; fabric-force-sync disable; fabric-object-source local",
+        "ztna-ems-tag-negate disable; skip-vrf-match disable",
+    );
+    assert!(has_permit(&defaults.policy), "{}", defaults.policy);
+    for (in_schedule, in_policy, key) in [
+        ("label-day morning", "status enable", "`set label-day` in a schedule"),
+        ("label-day none", "skip-vrf-match enable", "`set skip-vrf-match` in a policy"),
+    ] {
+        let imported = import_with(in_schedule, in_policy);
+        assert!(!has_permit(&imported.policy), "{}", imported.policy);
+        assert_in_summary(&imported, key);
+    }
+}
+
 /// Fails if a stop time is exclusive, or if `--time-zone` applies without `--kerneltz`.
 #[test]
 fn iptables_stop_times_are_inclusive() {

@@ -50,3 +50,30 @@ fn receive_queues_leave_frames_for_transmission() {
     }
     assert_eq!(rig.wires[1][1].take_sent().len(), 100);
 }
+
+// Worker 1 holds more frames of worker 0 than a return ring takes, and frees them all while worker 0 is stalled. Fails
+// if a frame that finds the ring full is lost, stays with worker 1, or is missing from the audit.
+#[test]
+fn full_return_ring_loses_no_frame() {
+    let mut rig = WorkerRig::new(2);
+    let free_before = [0, 1].map(|worker| rig.workers[worker].free_frames.len());
+    for _ in 0..2 * TEST_HANDOVER_RING_SIZE + 1 {
+        let frame = rig.workers[0].free_frames.pop().unwrap();
+        rig.workers[1].free_frame(frame);
+    }
+    rig.run_pass(1);
+    assert_eq!(rig.workers[1].free_frames.len(), free_before[1]);
+    assert!(rig.audit().is_consistent());
+    for worker in [1, 0, 1, 0] {
+        rig.run_pass(worker);
+    }
+    assert_eq!([0, 1].map(|worker| rig.workers[worker].free_frames.len()), free_before);
+    assert!(rig.audit().is_consistent());
+}
+
+// Fails if the rings of each worker keep growing with the number of workers, or become too small for a burst.
+#[test]
+fn ring_memory_per_worker_is_bounded() {
+    assert_eq!(64 * ring_size(64), 32 * ring_size(32));
+    assert!(ring_size(64) >= 4 * BATCH_MAX);
+}
