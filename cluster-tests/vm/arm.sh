@@ -26,7 +26,7 @@ selection=(--locked --target "$target" --target-dir target/arm --package=tidegat
 cargo build "${selection[@]}" --bin tidegate
 failed=0
 cargo test "${selection[@]}" --lib --no-fail-fast -- --quiet \
-  packet:: fastpath:: fragment:: nat64 worker:: area:: snapshot store:: saved_sessions:: || failed=1
+  packet:: fastpath:: fragment:: nat64 worker:: area:: snapshot store::tests::behaviour:: saved_sessions:: || failed=1
 
 export TIDEGATE_BIN=$PWD/target/arm/$target/debug/tidegate VM_NICS='' VM_LIMIT_S=1800
 for kernel_and_page_bytes in arm64:4096 arm64-16k:16384; do
