@@ -53,6 +53,20 @@ fn queues_added_at_runtime_are_served() {
     assert_all_answered(2, 21_000..21_100);
 }
 
+/// A link with this many names does not fit into a page. Fails if the daemon or libbpf misses the links after it in a dump.
+#[lab_test]
+fn ports_open_beside_a_link_with_many_names() {
+    let mut lab = start_lab("altnames", |_| {});
+    for number in 0..70 {
+        run_checked(&lab.node(), &format!("ip link property add dev lo altname {number:0120}"));
+    }
+    lab.daemon().unwrap().terminate().unwrap();
+    lab.restart_daemon(&StopFlag::default()).unwrap();
+    let _echo = UdpEcho::start(&lab.server(), lab.server_v4(7)).unwrap();
+    assert_eq!(lab.count_answered_flows(lab.server_v4(7), 20_000..20_010), 10);
+    assert_eq!(degraded_reasons(&lab), Vec::<String>::new());
+}
+
 /// Fails if a detached XDP program is not reattached, or if the event is not counted.
 #[lab_test]
 fn detached_xdp_program_is_reattached() {

@@ -12,9 +12,9 @@ use netlink_packet_route::RouteNetlinkMessage as Message;
 use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::link::{
     AfSpecInet6, AfSpecUnspec, BondAdInfo, BondAllPortActive, BondMode, BondPortState, In6AddrGenMode,
-    InfoBond, InfoBondPort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
-    LinkHeader, LinkInfo, LinkLayerType, LinkMessage, LinkMessageBuffer, LinkXdp, MiiStatus, Stats64,
-    VlanProtocol, XdpAttached,
+    InfoBond, InfoBondPort, InfoData, InfoKind, InfoPortData, InfoVeth, InfoVlan, LinkAttribute,
+    LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkLayerType, LinkMessage, LinkMessageBuffer, LinkXdp,
+    MiiStatus, Stats64, VlanProtocol, XdpAttached,
 };
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
 use std::io;
@@ -125,7 +125,9 @@ fn list_members(ifindex: u32) -> io::Result<Vec<KernelInterface>> {
     Ok(links)
 }
 
-fn dump_links(filter: LinkMessage) -> io::Result<Vec<KernelInterface>> {
+fn dump_links(mut filter: LinkMessage) -> io::Result<Vec<KernelInterface>> {
+    // Without a mask, the kernel silently ends the dump at a link that exceeds a page. This mask adds nothing to a link.
+    filter.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::Mrp]));
     let replies: Vec<Message> = send_request(Message::GetLink(filter), NLM_F_DUMP)?;
     Ok(replies
         .into_iter()

@@ -9,7 +9,8 @@ use crate::published::{SnapshotCell, WorkerSnapshot};
 use crate::stats::FrameAudit;
 use crate::sys;
 use crate::worker::{
-    EventSink, IdleConfig, Worker, WorkerCommand, WorkerRings, WorkerStartupResources, WorkerWaker, ring_size,
+    EventSink, HANDOVER_BURST, IdleConfig, Worker, WorkerCommand, WorkerRings, WorkerStartupResources,
+    WorkerWaker, ring_size,
 };
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -80,7 +81,7 @@ impl<P: PacketPipeline, Q: PacketIo> Workers<P, Q> {
             .collect::<Result<Vec<_>, _>>()
             .map_err(start_error(0))?
             .into();
-        let mut rings = WorkerRings::full_mesh(&wakers, ring_size(wakers.len()));
+        let mut rings = WorkerRings::full_mesh(&wakers, ring_size(wakers.len()), HANDOVER_BURST);
         let worker_snapshot_cells: Vec<SnapshotCell<P::Stats>> =
             (0..workers).map(|_| SnapshotCell::default()).collect();
         let mut threads = Vec::new();

@@ -54,19 +54,6 @@ fn udp_tcp_and_ping_cross_two_ports() {
     assert!(ports.workers().audit_frames().unwrap().is_consistent());
 }
 
-// A link with many alternative names does not fit into one part of a dump. Fails if the XDP program is looked up in a
-// dump of all links, which also fails with pages larger than 4 kB.
-#[root_test]
-fn ports_open_beside_a_link_with_many_names() {
-    let lab = VethLab::new(1);
-    let add_names =
-        "for n in $(seq 70); do ip link property add dev lo altname $(printf %0120d $n) || exit; done";
-    assert!(run_shell(&lab.node_netns, add_names).0);
-    let _ports = lab.start(1);
-    start_servers(&lab);
-    assert!(udp_echo_succeeds(&lab, "10.77.2.2", 1));
-}
-
 // Fails if the program is detached when the process exits (as with a bpf_link), if it passes transit traffic
 // without a socket, or if a leftover Tidegate program is not replaced.
 #[root_test]

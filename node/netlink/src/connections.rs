@@ -117,7 +117,7 @@ pub(super) fn open_netlink_connections() -> Result<NetlinkConnections, MirrorErr
 impl NetlinkConnections {
     /// Dumps the links, addresses and multicast routes.
     pub(super) async fn read_interfaces(&self, kernel: &mut KernelTables) -> Result<(), MirrorError> {
-        let links: Vec<_> = self.dump_handle.link().get().execute().try_collect().await?;
+        let links: Vec<_> = crate::requests::dump_links(&self.dump_handle).await?;
         kernel.links_by_ifindex = parse::parse_links(&links);
         kernel.bond_members =
             links.iter().filter_map(|it| Some((it.header.index, parse::parse_bond_member(it)?))).collect();

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv6Addr};
 /// Returns every interface with its addresses.
 pub async fn read_interfaces() -> io::Result<Vec<(KernelLink, Vec<IpAddr>)>> {
     let (handle, _connection) = requests::connect()?;
-    let links: Vec<_> = handle.link().get().execute().try_collect().await.map_err(io::Error::other)?;
+    let links: Vec<_> = requests::dump_links(&handle).await.map_err(io::Error::other)?;
     let addresses: Vec<_> = handle.address().get().execute().try_collect().await.map_err(io::Error::other)?;
     let addresses: Vec<_> = addresses.iter().filter_map(parse::parse_address).collect();
     let with_addresses = |link: KernelLink| {

@@ -1,7 +1,10 @@
-//! Helpers for the modules that change the kernel's routes and rules.
+//! Helpers for the modules that send requests to the kernel.
 
 use crate::error::MirrorError;
+use futures::TryStreamExt;
 use rtnetlink::Handle;
+use rtnetlink::packet_route::AddressFamily;
+use rtnetlink::packet_route::link::{LinkExtentMask, LinkMessage};
 use rtnetlink::packet_route::route::RouteAddress;
 use std::net::IpAddr;
 use tokio::task::JoinSet;
@@ -29,4 +32,11 @@ pub(super) fn route_address(address: IpAddr) -> RouteAddress {
         IpAddr::V4(address) => RouteAddress::Inet(address),
         IpAddr::V6(address) => RouteAddress::Inet6(address),
     }
+}
+
+/// Returns all links. Without a mask, the kernel would silently end the dump at a link whose description exceeds a page,
+/// such as one with many alternative names. This mask adds nothing to a description.
+pub(crate) async fn dump_links(handle: &Handle) -> Result<Vec<LinkMessage>, rtnetlink::Error> {
+    let request = handle.link().get().set_filter_mask(AddressFamily::Unspec, vec![LinkExtentMask::Mrp]);
+    request.execute().try_collect().await
 }

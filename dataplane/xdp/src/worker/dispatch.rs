@@ -2,7 +2,7 @@
 //! and returning frames to their pools.
 
 use super::bond::{ActiveMember, BondEgress};
-use super::mesh::{HandoverFrame, RING_SIZE_MAX};
+use super::mesh::{HANDOVER_BURST, HandoverFrame};
 use super::neighbour_queue::HELD_FRAME_RETRY_INTERVAL_MS;
 use super::{TransmitPath, VLAN_TAG_LEN, Worker};
 use crate::area::{PortFrame, UmemArea};
@@ -68,7 +68,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             let from = (self.handover_round_robin_index + i) % n;
             // The loop needs a bound: frames passed for transmission do not fill the batch, and the other
             // worker may keep adding them.
-            for _ in 0..RING_SIZE_MAX {
+            for _ in 0..HANDOVER_BURST {
                 if batch.is_full() {
                     break;
                 }
@@ -249,15 +249,13 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
 
     fn send_to_worker(&mut self, worker: u16, handover: HandoverFrame) {
         let is_other_worker = worker != self.worker_index;
-        let ring =
-            self.inter_worker_rings.handover_out.get_mut(usize::from(worker)).filter(|_| is_other_worker);
-        let refused = match ring {
-            Some(ring) => ring.push(handover).err().map(|rtrb::PushError::Full(p)| p),
-            None => Some(handover),
-        };
-        match refused {
-            None => self.workers_to_wake_mask |= 1 << worker,
-            Some(handover) => {
+        match if is_other_worker {
+            self.inter_worker_rings.hand_over(worker, handover)
+        } else {
+            Err(handover)
+        } {
+            Ok(()) => self.workers_to_wake_mask |= 1 << worker,
+            Err(handover) => {
                 self.stats.handover_ring_full += 1;
                 self.drop_frame(handover.into_frame(), DropReason::HandoverFull);
             }

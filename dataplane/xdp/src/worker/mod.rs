@@ -28,7 +28,7 @@ mod segments;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use mesh::{WorkerRings, WorkerWaker, ring_size};
+pub(crate) use mesh::{HANDOVER_BURST, WorkerRings, WorkerWaker, ring_size};
 pub(crate) use segments::{DeviceAndVlan, DeviceQueue, VLAN_TAG_LEN};
 
 use crate::area::{PortFrame, UmemArea};
@@ -41,7 +41,6 @@ use arrayvec::ArrayVec;
 use bond::BondEgress;
 use fragments::FragmentQueue;
 use jumbo::JumboPool;
-use mesh::HandoverFrame;
 use neighbour_queue::NeighbourQueue;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -278,6 +277,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
     /// Runs one pass of the loop. Returns true if there was any work.
     pub(crate) fn run_loop_pass(&mut self, now: Now) -> bool {
         let mut did_work = self.run_commands(now);
+        self.workers_to_wake_mask |= self.inter_worker_rings.retry_waiting_frames();
         self.pipeline.begin_worker_pass(now);
         // Packets that the engine has just released must leave before newer packets of their flows.
         self.drain_engine_outbox(now);
@@ -296,7 +296,6 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         }
         self.wake_pending_workers();
         did_work |= self.reclaim_sent_frames();
-        self.inter_worker_rings.retry_unreturned_frames();
         self.reclaim_frames_freed_elsewhere();
         self.refill_rx_buffers();
         self.inter_worker_rings.wakers[usize::from(self.worker_index)].count_loop_pass();
@@ -322,10 +321,10 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             waker.mark_awake(false);
             return false;
         }
-        // `poll` does not report frames that are still waiting to be transmitted or returned, so sleep only
+        // `poll` does not report frames that are still waiting to be transmitted or passed on, so sleep only
         // briefly if there are any.
         let has_waiting_frames = self.queues.iter().any(|q| q.packet_io.has_unpollable_work())
-            || !self.inter_worker_rings.unreturned_frames.is_empty();
+            || self.inter_worker_rings.waiting_frames().next().is_some();
         let timeout_ms = if has_waiting_frames {
             1
         } else {
@@ -395,7 +394,7 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
         for frame in self.neighbour_queue.frames().chain(self.fragment_queue.frames()) {
             auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::Held);
         }
-        for (_, frame) in &self.inter_worker_rings.unreturned_frames {
+        for frame in self.inter_worker_rings.waiting_frames() {
             auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::InRing);
         }
         // A ring can only be inspected by reading from it, so returned frames are moved to the pool as they
@@ -408,8 +407,8 @@ impl<P: PacketPipeline, Q: PacketIo> Worker<P, Q> {
             if let Ok(chunk) = ring.read_chunk(n) {
                 let (a, b) = chunk.as_slices();
                 for handover in a.iter().chain(b) {
-                    let (HandoverFrame::Process(frame) | HandoverFrame::Transmit(frame, _)) = handover;
-                    auditor.record_frame(self.umem_area.frame_number(frame), FrameLocation::InRing);
+                    auditor
+                        .record_frame(self.umem_area.frame_number(handover.frame()), FrameLocation::InRing);
                 }
                 // The chunk is not committed, so the frames stay in the ring.
             }

@@ -9,6 +9,7 @@ mod load;
 mod multicast_copies;
 mod vlans;
 
+use super::mesh::HandoverFrame;
 use super::*;
 use crate::area::UmemConfig;
 use crate::fake::{FakeQueue, FakeWire};
@@ -169,6 +170,10 @@ impl WorkerRig {
     }
 
     fn with_frames(worker_count: u16, frames: u32) -> WorkerRig {
+        WorkerRig::with_ring_size(worker_count, frames, TEST_HANDOVER_RING_SIZE)
+    }
+
+    fn with_ring_size(worker_count: u16, frames: u32, ring_size: usize) -> WorkerRig {
         let config = UmemConfig { worker_count, frames_per_worker: frames, frame_bytes: 2048 };
         let (area, pools) = UmemArea::new(config).unwrap();
         let wakers: Arc<[WorkerWaker]> = (0..worker_count).map(|_| WorkerWaker::new().unwrap()).collect();
@@ -182,7 +187,7 @@ impl WorkerRig {
             now: 0,
         };
         for ((worker_index, free_frames), inter_worker_rings) in
-            (0..).zip(pools).zip(WorkerRings::full_mesh(&wakers, TEST_HANDOVER_RING_SIZE))
+            (0..).zip(pools).zip(WorkerRings::full_mesh(&wakers, ring_size, TEST_HANDOVER_RING_SIZE))
         {
             let (command_sender, commands) = sync_channel(8);
             rig.commands.push(command_sender);
@@ -319,6 +324,29 @@ fn full_handover_ring_drops_and_counts() {
     assert!(audit.is_consistent() && audit.in_handover_rings == TEST_HANDOVER_RING_SIZE as u32, "{audit:?}");
     rig.run_until_idle();
     assert_eq!(rig.wires[1][1].take_sent().len(), TEST_HANDOVER_RING_SIZE);
+}
+
+// Fails if a smaller ring loses part of a burst that a full-size ring would take, or if the backlog reorders frames,
+// leaks them or blocks the handovers to another worker.
+#[test]
+fn backlog_makes_up_for_a_small_ring() {
+    let mut rig = WorkerRig::with_ring_size(3, FRAMES_PER_WORKER, 4);
+    let packets: Vec<_> = (0..TEST_HANDOVER_RING_SIZE as u8 + 2).map(|n| vec![OP_HAND_OVER, 1, n]).collect();
+    for packet in &packets[..=TEST_HANDOVER_RING_SIZE] {
+        rig.wires[0][0].send(packet);
+        rig.run_pass(0);
+    }
+    rig.send(0, 0, OP_HAND_OVER, 2);
+    rig.run_pass(0);
+    assert_eq!(rig.drop_count(0, DropReason::HandoverFull), 1);
+    assert!(rig.audit().is_consistent());
+    rig.run_pass(1);
+    rig.wires[0][0].send(packets.last().unwrap());
+    (0..4).for_each(|_| rig.run_until_idle());
+    let expected = [&packets[..TEST_HANDOVER_RING_SIZE], &packets[TEST_HANDOVER_RING_SIZE + 1..]].concat();
+    assert_eq!(rig.wires[1][1].take_sent(), expected);
+    assert_eq!(rig.wires[2][1].take_sent().len(), 1);
+    assert!(rig.audit().is_consistent());
 }
 
 // Workers 1 to 6 hand more than a batch to worker 0 in every pass. Fails if the ring from worker 7 is never
