@@ -6,7 +6,7 @@
 use std::fmt::{Display, Write as _};
 use strum::VariantArray;
 
-use tidegate_dataplane::splitmix;
+use tidegate_test_support::SeededRng;
 
 /// Application of the last rule: UDP to [`LAST_RULE_PORT`].
 const LAST_APPLICATION: &str = "last";
@@ -46,30 +46,9 @@ impl PolicyShape {
     }
 }
 
-/// A seeded pseudorandom number generator (SplitMix64).
-#[derive(Clone, Debug)]
-pub struct SeededRng(u64);
-
-impl SeededRng {
-    pub fn new(seed: u64) -> SeededRng {
-        SeededRng(seed)
-    }
-
-    /// Returns the next 64 random bits.
-    pub fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(splitmix::GOLDEN_GAMMA);
-        splitmix::finalize(self.0)
-    }
-
-    /// Returns a random number in `0..end`. `end` must not be 0.
-    pub fn below(&mut self, end: u32) -> u32 {
-        ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u32
-    }
-
-    /// Returns a random address in 10.0.0.0/8, the range that generated policies use.
-    pub fn random_address(&mut self) -> u32 {
-        10 << 24 | self.below(1 << 24)
-    }
+/// Returns a random address in 10.0.0.0/8, the range that generated policies use.
+pub fn random_address(rng: &mut SeededRng) -> u32 {
+    10 << 24 | rng.below(1 << 24)
 }
 
 /// Generates a policy with `rule_count` rules from `outside` to `inside`, and about `prefix_count` prefixes in its
@@ -155,7 +134,7 @@ fn random_set_prefix(rng: &mut SeededRng) -> String {
 /// Returns a random IPv4 prefix with a length in `shortest..=longest`.
 fn random_prefix(rng: &mut SeededRng, min_length: u32, max_length: u32) -> String {
     let length = min_length + rng.below(max_length - min_length + 1);
-    let network = rng.random_address() & u32::MAX << (32 - length);
+    let network = random_address(rng) & u32::MAX << (32 - length);
     format!("{}/{length}", std::net::Ipv4Addr::from(network))
 }
 

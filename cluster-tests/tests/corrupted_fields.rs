@@ -7,10 +7,9 @@
 mod common;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::process::ExitCode;
 use std::time::Duration;
+use tidegate_lab::sys::HttpConnection;
 
 use libtest_mimic::{Arguments, Trial};
 use serde_json::Value;
@@ -213,14 +212,7 @@ fn corrupt_field(member: LabMember<'_>, id: &str, field: &str) -> (u16, String) 
 }
 
 fn post(member: LabMember<'_>, test_route: &str) -> (u16, String) {
-    let mut stream = UnixStream::connect(&member.plan().control_socket).unwrap();
-    let request = format!(
-        "POST /v1/test/{test_route} HTTP/1.1\r\nHost: lab\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    let status = head.split_whitespace().nth(1).unwrap().parse().unwrap();
+    let mut connection = HttpConnection::connect_unix(&member.plan().control_socket).unwrap();
+    let (status, body) = connection.exchange("POST", &format!("/v1/test/{test_route}"), "").unwrap();
     (status, body.trim().to_owned())
 }

@@ -1,5 +1,7 @@
 //! Drop reasons and their counters, as printed by `tidegate drops`.
 
+use crate::counters::Counters;
+
 macro_rules! drop_reasons {
     ($($(#[doc = $doc:literal])+ $variant:ident = $name:literal $(=> $remedy:literal)?,)+) => {
         /// The reason for a drop. Each dropped packet is counted once, under one reason.
@@ -314,6 +316,12 @@ impl Default for DropCounters {
     }
 }
 
+impl Counters for DropCounters {
+    fn combine(&mut self, other: &DropCounters, operation: fn(u64, u64) -> u64) {
+        self.0.combine(&other.0, operation);
+    }
+}
+
 impl DropCounters {
     /// Counts one packet.
     #[inline]
@@ -328,9 +336,7 @@ impl DropCounters {
 
     /// Adds another worker's counts.
     pub fn add(&mut self, other: &DropCounters) {
-        for (total, other_count) in self.0.iter_mut().zip(other.0) {
-            *total += other_count;
-        }
+        self.combine(other, u64::wrapping_add);
     }
 
     /// Sum over all reasons.

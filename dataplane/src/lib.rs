@@ -13,7 +13,7 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`addr`], [`time`], [`names`], [`drops`] | Basic types that all modules share |
+//! | [`addr`], [`time`], [`names`], [`drops`], [`mod@counters`] | Basic types that all modules share |
 //! | [`packet`] | Parsing, checksums, and the packets that the firewall generates |
 //! | [`route`] | The snapshot of interfaces, routes and neighbours used for forwarding |
 //! | [`session`] | Per-session state, the derived TCP state, and timeouts |
@@ -28,6 +28,7 @@
 //! | [`injected_bug`] | Injected bugs that the simulations must detect; absent from release builds |
 #![forbid(unsafe_code)]
 
+pub mod counters;
 pub mod drops;
 pub mod engine;
 pub mod fastpath;

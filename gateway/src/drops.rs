@@ -3,16 +3,20 @@
 use strum::VariantArray;
 
 /// The reason why a tunnel packet or a WireGuard message was dropped.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TunnelDropReason {
     /// The source address is not assigned to the client that sent the packet, or is outside the WireGuard
     /// peer's allowed prefixes (B1).
+    #[strum(serialize = "foreign_source")]
     SourceNotAllowed,
     /// The destination is not among the targets of the app tunnel (B1).
+    #[strum(serialize = "no_target")]
     TargetNotAllowed,
     /// The data is not a valid IP packet or WireGuard message.
     Malformed,
     /// The queue to the workers was full.
+    #[strum(serialize = "worker_full")]
     WorkerQueueFull,
     /// No connected client has the destination address. For WireGuard: the peer is unreachable, too many
     /// packets are waiting for its handshake, or this node is not active.
@@ -20,6 +24,7 @@ pub enum TunnelDropReason {
     /// The packet exceeds the MTU of the path to the client.
     TooBig,
     /// Authentication failed: the message is corrupt or was encrypted with other keys.
+    #[strum(serialize = "unauthentic")]
     AuthenticationFailed,
     /// The message is a replay.
     Replayed,
@@ -37,22 +42,4 @@ pub enum TunnelDropReason {
 impl TunnelDropReason {
     /// All variants, in discriminant order.
     pub const ALL: [TunnelDropReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the name used in reports and metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            TunnelDropReason::SourceNotAllowed => "foreign_source",
-            TunnelDropReason::TargetNotAllowed => "no_target",
-            TunnelDropReason::Malformed => "malformed",
-            TunnelDropReason::WorkerQueueFull => "worker_full",
-            TunnelDropReason::NoTunnel => "no_tunnel",
-            TunnelDropReason::TooBig => "too_big",
-            TunnelDropReason::AuthenticationFailed => "unauthentic",
-            TunnelDropReason::Replayed => "replayed",
-            TunnelDropReason::NoKeys => "no_keys",
-            TunnelDropReason::UnknownPeer => "unknown_peer",
-            TunnelDropReason::UnderLoad => "under_load",
-            TunnelDropReason::ReassemblyFailed => "reassembly_failed",
-        }
-    }
 }

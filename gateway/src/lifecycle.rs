@@ -4,9 +4,11 @@
 use strum::VariantArray;
 
 /// The lifecycle state of a federation (shared login).
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum LifecycleState {
     /// The first tunnel is not up yet.
+    #[strum(serialize = "short-lived")]
     ShortLived,
     /// The federation is active: its tunnels carry traffic, or did so recently.
     Cached,
@@ -57,16 +59,6 @@ impl LifecycleState {
                 | LifecycleEvent::InactivityTimeout
                 | LifecycleEvent::DormantTimeout,
             ) => state,
-        }
-    }
-
-    /// Returns the name shown to operators.
-    pub fn name(self) -> &'static str {
-        match self {
-            LifecycleState::ShortLived => "short-lived",
-            LifecycleState::Cached => "cached",
-            LifecycleState::Dormant => "dormant",
-            LifecycleState::Destroyed => "destroyed",
         }
     }
 }

@@ -90,8 +90,7 @@ mod tests {
         // Zero disables the UDP checksum.
         packet.extend([0, 0]);
         packet.extend(vec![7; payload_len]);
-        let sum: u32 = packet[..20].chunks(2).map(|it| u32::from(u16::from_be_bytes([it[0], it[1]]))).sum();
-        let folded = !((sum & 0xffff) + (sum >> 16)) as u16;
+        let folded = tidegate_test_support::checksum::checksum(&packet[..20]);
         packet[10..12].copy_from_slice(&folded.to_be_bytes());
         packet
     }

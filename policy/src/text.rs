@@ -1,14 +1,9 @@
 //! Decodes user-supplied files to text.
 //!
-//! Editors and export tools produce byte-order marks, UTF-16, legacy code pages and old line endings. The
-//! policy, configuration and import parsers all use this module, so they handle these cases consistently and
-//! report the same errors.
-//!
-//! The caller opens the file and reads it with [`read_with_size_limit`], which enforces a size limit. It then decodes
-//! the bytes with [`decode_utf8`] for formats that must be UTF-8, or with [`decode_detecting_encoding`] for exports from
-//! other products.
+//! The caller reads a file with [`read_with_size_limit`]. It then decodes the bytes with [`decode_utf8`] for formats that
+//! must be UTF-8, or with [`decode_export`] for lists and for exports from other products.
 
-use std::fmt;
+use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use std::io::{self, Read};
 
 /// An error from reading or decoding a file.
@@ -17,17 +12,14 @@ pub enum TextError {
     #[error(transparent)]
     Read(#[from] io::Error),
     /// The file exceeds this size limit, in bytes. The rest was not read.
-    #[error("the file is larger than {}", DisplayByteSize(*.0))]
+    #[error("the file is larger than {}", describe_size(*.0))]
     TooLarge(usize),
     /// The file is UTF-16, but UTF-8 is required.
     #[error("the file is UTF-16")]
     Utf16,
-    /// The file is compressed or an archive. Holds the name of the format.
-    #[error("the file is compressed ({0})")]
-    Compressed(&'static str),
     #[error(
         "byte 0x{byte:02x} is not valid UTF-8; the file may be in Windows-1252, where this byte means `{}`",
-        decode_windows_1252_byte(*byte).escape_debug()
+        WINDOWS_1252.decode(&[*byte]).0.escape_debug()
     )]
     NotUtf8 {
         /// The first invalid byte.
@@ -35,8 +27,10 @@ pub enum TextError {
         /// The line and column of the byte.
         location: (u32, u32),
     },
+    #[error("the file starts with the byte-order mark of {encoding}, but line {} is not valid {encoding}", location.0)]
+    ContradictsMark { encoding: &'static str, location: (u32, u32) },
     /// The file contains a NUL byte at this line and column.
-    #[error("the file contains a NUL byte, so it is not a text file")]
+    #[error("the file contains a NUL byte, so it is compressed, binary, or UTF-16 without a byte-order mark")]
     NulByte((u32, u32)),
 }
 
@@ -44,7 +38,9 @@ impl TextError {
     /// Returns the 1-based line and column of the error. The column counts characters.
     pub fn line_and_column(&self) -> (u32, u32) {
         match self {
-            TextError::NotUtf8 { location, .. } | TextError::NulByte(location) => *location,
+            TextError::NotUtf8 { location, .. }
+            | TextError::ContradictsMark { location, .. }
+            | TextError::NulByte(location) => *location,
             _ => (1, 1),
         }
     }
@@ -53,44 +49,16 @@ impl TextError {
     pub fn help(&self) -> Option<&'static str> {
         match self {
             TextError::Read(_) | TextError::TooLarge(_) => None,
-            TextError::Utf16 | TextError::NotUtf8 { .. } => Some("save it as UTF-8"),
-            TextError::Compressed(_) => Some("decompress it first"),
-            TextError::NulByte(_) => Some("specify a text file"),
+            TextError::NulByte(_) => Some("decompress it, or save it as UTF-8"),
+            _ => Some("save it as UTF-8"),
         }
     }
 }
 
-/// Formats a size in bytes for display.
-struct DisplayByteSize(usize);
-
-impl fmt::Display for DisplayByteSize {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0 {
-            bytes if bytes >= 1 << 20 && bytes % (1 << 20) == 0 => write!(f, "{} MiB", bytes >> 20),
-            bytes => write!(f, "{bytes} bytes"),
-        }
-    }
-}
-
-/// The encoding that was assumed for a file that is not UTF-8. Displays as a note for the operator.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AssumedEncoding {
-    Utf16,
-    /// Bytes that are invalid in UTF-8 were decoded as Windows-1252. Holds the line and column of the first
-    /// one.
-    Windows1252((u32, u32)),
-}
-
-impl fmt::Display for AssumedEncoding {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            AssumedEncoding::Utf16 => f.write_str("the file was read as UTF-16"),
-            AssumedEncoding::Windows1252((line, column)) => write!(
-                f,
-                "the file is not valid UTF-8: invalid bytes were read as Windows-1252, starting at line \
-                 {line}, column {column}"
-            ),
-        }
+fn describe_size(bytes: usize) -> String {
+    match bytes > 0 && bytes.is_multiple_of(1 << 20) {
+        true => format!("{} MiB", bytes >> 20),
+        false => format!("{bytes} bytes"),
     }
 }
 
@@ -104,85 +72,46 @@ pub fn read_with_size_limit(source: impl Read, bytes_max: usize) -> Result<Vec<u
 
 /// Decodes a file that must be UTF-8, and strips any byte-order mark.
 pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, TextError> {
-    reject_compressed(&bytes)?;
-    if detect_utf16(&bytes).is_some() {
+    if Encoding::for_bom(&bytes).is_some_and(|(encoding, _)| encoding != UTF_8) {
         return Err(TextError::Utf16);
     }
-    match String::from_utf8(bytes) {
-        Ok(text) => normalize_bom_and_newlines(text),
-        Err(error) => {
-            let (at, bytes) = (error.utf8_error().valid_up_to(), error.as_bytes());
-            Err(TextError::NotUtf8 { byte: bytes[at], location: line_and_column_at_offset(bytes, at) })
-        }
+    let text = require_text(&UTF_8.decode(&bytes).0)?;
+    let at = Encoding::utf8_valid_up_to(&bytes);
+    match bytes.get(at) {
+        Some(&byte) => Err(TextError::NotUtf8 { byte, location: line_and_column_at_offset(&bytes, at) }),
+        None => Ok(text),
     }
 }
 
-/// Decodes a file in UTF-8, UTF-16 or Windows-1252. Also returns a note if the encoding was not UTF-8.
-pub fn decode_detecting_encoding(bytes: Vec<u8>) -> Result<(String, Option<AssumedEncoding>), TextError> {
-    reject_compressed(&bytes)?;
-    if let Some(decode_unit) = detect_utf16(&bytes) {
-        let units = bytes.as_chunks().0.iter().copied().map(decode_unit);
-        let text = char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
-        return Ok((normalize_bom_and_newlines(text)?, Some(AssumedEncoding::Utf16)));
+/// Decodes a file by its byte-order mark, or else as UTF-8 or Windows-1252. Also returns a note for the operator if the
+/// encoding was not UTF-8.
+pub fn decode_export(bytes: Vec<u8>) -> Result<(String, Option<String>), TextError> {
+    let utf8_len = Encoding::utf8_valid_up_to(&bytes);
+    let (text, encoding, is_malformed) =
+        if utf8_len == bytes.len() { UTF_8 } else { WINDOWS_1252 }.decode(&bytes);
+    // Replacement characters could make two different names equal.
+    if is_malformed {
+        let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or_default();
+        let location = line_and_column_at_offset(text.as_bytes(), at);
+        return Err(TextError::ContradictsMark { encoding: encoding.name(), location });
     }
-    let bytes = match String::from_utf8(bytes) {
-        Ok(text) => return Ok((normalize_bom_and_newlines(text)?, None)),
-        Err(error) => error.into_bytes(),
+    let note = if encoding == WINDOWS_1252 {
+        let (line, column) = line_and_column_at_offset(&bytes, utf8_len);
+        Some(format!(
+            "the file was read as Windows-1252, because line {line}, column {column} is not valid UTF-8"
+        ))
+    } else {
+        (encoding != UTF_8).then(|| "the file was read as UTF-16".to_owned())
     };
-    let mut text = String::with_capacity(bytes.len() + bytes.len() / 8);
-    let mut first_invalid = None;
-    for chunk in bytes.utf8_chunks() {
-        text.push_str(chunk.valid());
-        if !chunk.invalid().is_empty() {
-            first_invalid.get_or_insert(text.len());
-        }
-        text.extend(chunk.invalid().iter().map(|byte| decode_windows_1252_byte(*byte)));
-    }
-    let at = line_and_column_at_offset(text.as_bytes(), first_invalid.unwrap_or_default());
-    Ok((normalize_bom_and_newlines(text)?, Some(AssumedEncoding::Windows1252(at))))
+    Ok((require_text(&text)?, note))
 }
 
-/// Strips the byte-order mark and rejects NUL bytes. If the text contains no LF, converts classic Mac OS line
-/// endings (CR) to LF.
-fn normalize_bom_and_newlines(mut text: String) -> Result<String, TextError> {
-    if text.starts_with('\u{feff}') {
-        text.drain(..'\u{feff}'.len_utf8());
-    }
-    if let Some(at) = text.find('\0') {
-        return Err(TextError::NulByte(line_and_column_at_offset(text.as_bytes(), at)));
-    }
-    if text.contains('\r') && !text.contains('\n') {
-        text = text.replace('\r', "\n");
-    }
-    Ok(text)
-}
-
-fn reject_compressed(bytes: &[u8]) -> Result<(), TextError> {
-    let signatures: [(&[u8], &str); 4] =
-        [(b"\x1f\x8b", "gzip"), (b"PK\x03\x04", "zip"), (b"\xfd7zXZ", "xz"), (b"\x28\xb5\x2f\xfd", "zstd")];
-    match signatures.iter().find(|(start, _)| bytes.starts_with(start)) {
-        Some((_, kind)) => Err(TextError::Compressed(kind)),
-        None => Ok(()),
-    }
-}
-
-/// Detects UTF-16, and returns the function that decodes a code unit in the file's byte order. Without a
-/// byte-order mark, it checks whether alternate bytes at the start are NUL, as they are in Latin text.
-fn detect_utf16(bytes: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    const SAMPLED_BYTE_PAIRS: usize = 64;
-    match bytes {
-        [0xff, 0xfe, ..] => return Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => return Some(u16::from_be_bytes),
-        _ => {}
-    }
-    let pairs = || bytes.as_chunks::<2>().0.iter().take(SAMPLED_BYTE_PAIRS);
-    let nuls = |i: usize| pairs().filter(|pair| pair[i] == 0).count();
-    // Allow for some characters without a NUL byte, such as the euro sign.
-    let threshold = (pairs().len() * 3 / 4).max(1);
-    match (nuls(0), nuls(1)) {
-        (0, nul_count) if nul_count > threshold => Some(u16::from_le_bytes),
-        (nul_count, 0) if nul_count > threshold => Some(u16::from_be_bytes),
-        _ => None,
+/// Rejects NUL bytes. If the text contains no LF, converts classic Mac OS line endings (CR) to LF.
+fn require_text(text: &str) -> Result<String, TextError> {
+    match text.find('\0') {
+        Some(at) => Err(TextError::NulByte(line_and_column_at_offset(text.as_bytes(), at))),
+        None if text.contains('\n') => Ok(text.to_owned()),
+        None => Ok(text.replace('\r', "\n")),
     }
 }
 
@@ -196,18 +125,6 @@ fn line_and_column_at_offset(bytes: &[u8], at: usize) -> (u32, u32) {
     (line as u32, column as u32)
 }
 
-/// Decodes a Windows-1252 byte as browsers do: <https://encoding.spec.whatwg.org/#windows-1252>.
-fn decode_windows_1252_byte(byte: u8) -> char {
-    const CHARS_0X80_TO_0X9F: [char; 32] = [
-        '€', '\u{81}', '‚', 'ƒ', '„', '…', '†', '‡', 'ˆ', '‰', 'Š', '‹', 'Œ', '\u{8d}', 'Ž', '\u{8f}',
-        '\u{90}', '‘', '’', '“', '”', '•', '–', '—', '˜', '™', 'š', '›', 'œ', '\u{9d}', 'ž', 'Ÿ',
-    ];
-    match byte {
-        0x80..=0x9f => CHARS_0X80_TO_0X9F[usize::from(byte - 0x80)],
-        _ => char::from(byte),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -215,6 +132,9 @@ mod tests {
     fn encode_utf16(text: &str, encode_unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
         text.encode_utf16().flat_map(encode_unit).collect()
     }
+
+    const NUL_ERROR: &str = "the file contains a NUL byte, so it is compressed, binary, or UTF-16 without a \
+                             byte-order mark | decompress it, or save it as UTF-8";
 
     fn describe(error: &TextError) -> String {
         let (line, column) = error.line_and_column();
@@ -243,37 +163,52 @@ mod tests {
         for without_bom in
             [encode_utf16("[tcp]\n", u16::to_le_bytes), encode_utf16("[tcp]\n", u16::to_be_bytes)]
         {
-            assert_eq!(error_for(&without_bom), "1:1 the file is UTF-16 | save it as UTF-8");
+            assert!(error_for(&without_bom).ends_with(NUL_ERROR));
         }
         let expected = "2:4 byte 0xfc is not valid UTF-8; the file may be in Windows-1252, where this byte \
                      means `ü` | save it as UTF-8";
         assert_eq!(error_for(b"\xef\xbb\xbfx\n\xc3\xa4 f\xfcr"), expected);
-        assert_eq!(
-            error_for(b"ab\nc\0"),
-            "2:2 the file contains a NUL byte, so it is not a text file | specify a text file"
-        );
-        assert_eq!(error_for(b"\x1f\x8b\x08\0"), "1:1 the file is compressed (gzip) | decompress it first");
+        assert_eq!(error_for(b"ab\nc\0"), format!("2:2 {NUL_ERROR}"));
+        assert_eq!(error_for(b"\x1f\x8b\x08\0"), format!("1:4 {NUL_ERROR}"));
     }
 
     /// Fails if decoding loses characters, or if a file is recoded without a note.
     #[test]
     fn exports_decode_from_original_encoding() {
-        let read = |bytes: Vec<u8>| decode_detecting_encoding(bytes).unwrap();
+        let read = |bytes: Vec<u8>| decode_export(bytes).unwrap();
         let text = "set port 443\nBüro €";
         for encode_unit in [u16::to_le_bytes, u16::to_be_bytes] {
             assert_eq!(
                 read(encode_utf16(&format!("\u{feff}{text}"), encode_unit)),
-                (text.into(), Some(AssumedEncoding::Utf16))
+                (text.into(), Some("the file was read as UTF-16".into()))
             );
-            assert_eq!(read(encode_utf16(text, encode_unit)), (text.into(), Some(AssumedEncoding::Utf16)));
+            assert!(
+                describe(&decode_export(encode_utf16(text, encode_unit)).unwrap_err()).ends_with(NUL_ERROR)
+            );
         }
         assert_eq!(read(text.into()), (text.into(), None));
-        let note = AssumedEncoding::Windows1252((2, 2));
-        assert_eq!(read(b"set port 443\nB\xfcro \x80".to_vec()), (text.into(), Some(note)));
-        // Only the invalid bytes are recoded. The rest of the file is still read as UTF-8.
-        let mixed = [b"\xe4 ".as_slice(), "ö".as_bytes()].concat();
-        assert_eq!(read(mixed).0, "ä ö");
-        assert!(matches!(decode_detecting_encoding(b"a\0".to_vec()), Err(TextError::NulByte(_))));
+        assert_eq!(read(format!("\u{feff}{text}").into()), (text.into(), None));
+        let note = "the file was read as Windows-1252, because line 2, column 2 is not valid UTF-8";
+        assert_eq!(read(b"set port 443\nB\xfcro \x80".to_vec()), (text.into(), Some(note.into())));
+    }
+
+    /// Fails if invalid input is replaced, so that a rule could refer to another object than in the original.
+    #[test]
+    fn different_names_stay_different() {
+        let decoded: std::collections::BTreeSet<String> =
+            (0x80..=0xff).map(|byte| decode_export(vec![b'a', byte]).unwrap().0).collect();
+        assert_eq!(decoded.len(), 128);
+        for (bytes, encoding) in
+            [(&b"\xef\xbb\xbfa\nb\xfc"[..], "UTF-8"), (b"\xff\xfea\0\n\0b\0\0\xd8", "UTF-16LE")]
+        {
+            assert_eq!(
+                describe(&decode_export(bytes.to_vec()).unwrap_err()),
+                format!(
+                    "2:2 the file starts with the byte-order mark of {encoding}, but line 2 is not valid {encoding} | \
+                     save it as UTF-8"
+                )
+            );
+        }
     }
 
     /// Fails if reading does not stop at the size limit, even for an endless source.

@@ -5,7 +5,6 @@
 //! counted, because ten million sessions on each of sixteen nodes would not fit in one machine. The
 //! propagation of occupancy figures, the consensus and the sweep are simulated.
 
-use super::rng::Rng;
 use std::collections::VecDeque;
 use tidegate_dataplane::time::Now;
 use tidegate_rules::timeouts::{TimeoutClass, TimeoutSource};
@@ -13,6 +12,7 @@ use tidegate_sync::ageing::epoch::{
     AgeingController, AgeingInputs, AgeingModeSwitch, AgeingWatermarks, CommittedAgeingMode,
 };
 use tidegate_sync::ageing::occupancy::TableUsage;
+use tidegate_test_support::SeededRng;
 
 const NODE_COUNT: u16 = 16;
 /// The session slots per node. Each node stores the sessions of all nodes.
@@ -168,7 +168,7 @@ fn simulate(flood: &Flood) -> (FloodOutcome, bool) {
         early_ageout_cutoff: None,
     };
     let aggressive_timeout_ms = handshake.aggressive_timeout_ms(EARLY_AGEOUT_S).unwrap_or(20_000);
-    let mut rng = Rng::new(1);
+    let mut rng = SeededRng::new(1);
     let mut nodes = vec![AgeingController::default(); usize::from(NODE_COUNT)];
     let (mut half_open, mut outcome) =
         (CountedSessions::default(), FloodOutcome { min_dwell_ms: u64::MAX, ..FloodOutcome::default() });

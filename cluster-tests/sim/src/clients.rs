@@ -2,13 +2,13 @@
 
 use super::check::{Violation, newest_revision};
 use super::node::RaftSimNode;
-use super::rng::Rng;
 use super::world::{RaftSimEvent, RaftWorld, SimPacket};
 use crate::requests::{Joiner, RequestKind, SimRequest, new_proposal};
 use tidegate_sync::cluster::{
     ClusterState, Command, ConfirmTimeout, NodeId, Outcome, ProposalRefusal, Role, StoreId, TokenId,
 };
 use tidegate_sync::raft::{RaftProposeError, ReadId};
+use tidegate_test_support::SeededRng;
 
 /// The timeout of an operator's request, in microseconds of virtual time.
 const REQUEST_TIMEOUT_US: u64 = 4_000_000;
@@ -56,10 +56,10 @@ impl RaftWorld {
     fn build_command(&mut self, kind: RequestKind, node: NodeId) -> Option<Command> {
         let state = self.nodes.get(&node)?.state()?;
         let base = state.policy.active_revision().map_or(0, |r| r.number);
-        let random_timeout = |rng: &mut Rng| ConfirmTimeout::from_ms(rng.range(50, 1_000));
+        let random_timeout = |rng: &mut SeededRng| ConfirmTimeout::from_ms(rng.range(50, 1_000));
         Some(match kind {
             RequestKind::Apply { confirm } => {
-                let text = format!("policy {:016x}", self.rng.next()).into();
+                let text = format!("policy {:016x}", self.rng.next_u64()).into();
                 let confirm_timeout =
                     (confirm || self.rng.chance_per_mille(100)).then(|| random_timeout(&mut self.rng));
                 Command::ApplyPolicy { base_revision: base, text, confirm_timeout }
@@ -128,7 +128,7 @@ impl RaftWorld {
         let Some(replica) = sim_node.raft.as_mut() else { return Ok(()) };
         match proposal {
             None => {
-                let read_id = self.rng.next();
+                let read_id = self.rng.next_u64();
                 if replica.read_index(ReadId(read_id)).is_ok() {
                     sim_node.pending_reads.insert(read_id, number);
                 }

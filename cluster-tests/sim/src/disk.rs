@@ -1,9 +1,9 @@
 //! A simulated disk that loses or tears unsynced writes in a crash.
 
-use super::rng::mix;
 use redb::StorageBackend;
 use std::io::{Error, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tidegate_dataplane::splitmix::finalize as mix;
 
 /// The unit of atomic writes, in bytes. A crash keeps all or none of a sector.
 const SECTOR_BYTES: u64 = 512;

@@ -21,7 +21,6 @@ mod net;
 mod node;
 mod requests;
 mod revert;
-mod rng;
 pub mod sessions;
 mod time;
 mod world;
@@ -217,7 +216,7 @@ impl RaftWorld {
             None => format!("{} is down", n.id),
             Some(r) => {
                 let s = r.status();
-                let (role, state) = (s.role.name(), r.applied_cluster_state());
+                let (role, state) = (s.role.into_str(), r.applied_cluster_state());
                 let member = state.is_some_and(|s| s.members.contains_key(&n.id));
                 format!(
                     "{} {role} term {} commit {} last {} voters {:?} joint {} member {member}",

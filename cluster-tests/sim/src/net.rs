@@ -1,8 +1,8 @@
 //! The virtual network, which delays, drops, duplicates and partitions messages.
 
-use super::rng::Rng;
 use std::collections::BTreeSet;
 use tidegate_sync::cluster::NodeId;
+use tidegate_test_support::SeededRng;
 
 /// The impairments of the network.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +40,7 @@ impl<N: Copy + Ord> SimPaths<N> {
     }
 
     /// Returns how many times a message is delivered: 0, 1 or 2.
-    pub(super) fn delivery_count(&self, from: N, to: N, rng: &mut Rng) -> u64 {
+    pub(super) fn delivery_count(&self, from: N, to: N, rng: &mut SeededRng) -> u64 {
         match self.is_cut(from, to) || rng.chance_per_mille(self.impairments.loss) {
             true => 0,
             false => 1 + u64::from(rng.chance_per_mille(self.impairments.duplication)),
@@ -48,7 +48,7 @@ impl<N: Copy + Ord> SimPaths<N> {
     }
 
     /// Returns a random message delay, in microseconds.
-    pub(super) fn random_delay_us(&self, rng: &mut Rng) -> u64 {
+    pub(super) fn random_delay_us(&self, rng: &mut SeededRng) -> u64 {
         let is_spike = rng.chance_per_mille(self.impairments.delay_spikes);
         rng.range(100, self.impairments.max_delay_us) * if is_spike { 10 } else { 1 }
     }
@@ -61,7 +61,7 @@ impl<N: Copy + Ord> SimPaths<N> {
 /// Partition patterns. Each one replaces the previous partition.
 impl SimPaths<NodeId> {
     /// Partitions the nodes randomly into two sides.
-    pub(super) fn partition_randomly(&mut self, nodes: &[NodeId], rng: &mut Rng) {
+    pub(super) fn partition_randomly(&mut self, nodes: &[NodeId], rng: &mut SeededRng) {
         self.heal();
         let (left, right): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|_| rng.chance_per_mille(500));
         for a in left {

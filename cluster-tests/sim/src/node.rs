@@ -3,11 +3,11 @@
 use super::check::Violation;
 use super::counts::Counts;
 use super::disk::SimDisk;
-use super::rng::Rng;
 use std::collections::BTreeMap;
 use tidegate_sync::cluster::{ClusterState, NodeId, RequestId, StoreId};
 use tidegate_sync::raft::{CompactionThresholds, RaftConfig, RaftMember, SavedLoss, bootstrap_store};
 use tidegate_sync_net::store::RaftStore;
+use tidegate_test_support::SeededRng;
 
 pub(super) struct RaftSimNode {
     pub(super) id: NodeId,
@@ -43,7 +43,7 @@ impl RaftSimNode {
         store: StoreId,
         state: Option<&ClusterState>,
         compact_after_entries: u64,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
     ) -> Result<Self, Violation> {
         let disk = SimDisk::default();
         let mut new_store =
@@ -67,7 +67,7 @@ impl RaftSimNode {
             received_snapshot: false,
             was_joint: false,
             compact_after_entries,
-            seed: rng.next(),
+            seed: rng.next_u64(),
         };
         node.start()?;
         Ok(node)
@@ -92,8 +92,8 @@ impl RaftSimNode {
     }
 
     /// Simulates a power failure, discarding all in-memory state.
-    pub(super) fn crash(&mut self, rng: &mut Rng, counts: &mut Counts) {
-        let losses = self.disk.crash(rng.next());
+    pub(super) fn crash(&mut self, rng: &mut SeededRng, counts: &mut Counts) {
+        let losses = self.disk.crash(rng.next_u64());
         counts.crashes += 1;
         counts.writes_lost += losses.lost;
         counts.writes_torn += losses.torn;

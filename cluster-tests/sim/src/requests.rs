@@ -1,9 +1,9 @@
 //! Pending operator requests and joining machines.
 
 use crate::node::RaftSimNode;
-use crate::rng::Rng;
 use std::collections::BTreeMap;
 use tidegate_sync::cluster::{Command, NodeId, Proposal, RequestId, Role, StoreId, TokenId};
+use tidegate_test_support::SeededRng;
 
 /// The kind of an operator request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,7 +68,7 @@ impl Clients {
 }
 
 /// Wraps `command` in a proposal from `node`, with a random request ID.
-pub(super) fn new_proposal(rng: &mut Rng, node: &RaftSimNode, now: u64, command: Command) -> Proposal {
+pub(super) fn new_proposal(rng: &mut SeededRng, node: &RaftSimNode, now: u64, command: Command) -> Proposal {
     let at_unix_ms = wall_clock_ms(node, now);
     Proposal {
         id: RequestId(rng.bytes()),

@@ -1,7 +1,7 @@
 //! The virtual clock and event queue of a simulation.
 
-use super::rng::mix;
 use std::collections::BTreeMap;
+use tidegate_dataplane::splitmix::finalize as mix;
 
 /// A virtual clock with a queue of future events. Events with the same time run in insertion order.
 #[derive(Debug)]

@@ -4,17 +4,18 @@ use super::check::{InvariantChecker, Violation};
 use super::counts::Counts;
 use super::net::{Impairments, SimPaths};
 use super::node::RaftSimNode;
-use super::rng::{Rng, mix};
 use super::time::Scheduler;
 use crate::requests::{Clients, monotonic_ms, new_proposal};
 use prost::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, BTreeSet};
+use tidegate_dataplane::splitmix::finalize as mix;
 use tidegate_sync::cluster::{
     BootstrapParams, ClusterId, ClusterState, Command, NodeId, Outcome, Proposal, StoreId,
 };
 use tidegate_sync::format::Format;
 use tidegate_sync::raft::{DriveOutput, RaftRole, StepError};
+use tidegate_test_support::SeededRng;
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -67,7 +68,7 @@ pub(super) struct RaftSimPlan {
 }
 
 impl RaftSimPlan {
-    fn new(rng: &mut Rng) -> Self {
+    fn new(rng: &mut SeededRng) -> Self {
         let initial_members = [3, 3, 4, 5][rng.range(0, 4) as usize];
         RaftSimPlan {
             initial_members,
@@ -91,7 +92,7 @@ impl RaftSimPlan {
 
 /// The complete state of one Raft simulation run.
 pub(super) struct RaftWorld {
-    pub(super) rng: Rng,
+    pub(super) rng: SeededRng,
     pub(super) time: Scheduler<RaftSimEvent>,
     pub(super) nodes: BTreeMap<NodeId, RaftSimNode>,
     pub(super) net: SimPaths<NodeId>,
@@ -124,7 +125,7 @@ pub(super) struct Reverts {
 impl RaftWorld {
     /// Creates a cluster that has only its founding member.
     pub(super) fn new(seed: u64) -> Result<Self, Violation> {
-        let mut rng = Rng::new(mix(seed));
+        let mut rng = SeededRng::new(mix(seed));
         let plan = RaftSimPlan::new(&mut rng);
         let store = StoreId(rng.bytes());
         let mut state = ClusterState::bootstrap(BootstrapParams {

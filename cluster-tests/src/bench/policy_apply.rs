@@ -10,8 +10,9 @@ use super::report::{BenchMethod, BenchRun, BetterWhen};
 use super::{BenchResult, BenchScale, measure_alternating};
 use crate::LabError;
 use crate::lab::{Forwarder, Lab, LabSpec};
-use crate::policies::{self, PolicyShape, SeededRng};
+use crate::policies::{self, PolicyShape};
 use crate::sys::{StopFlag, run_in, write_file};
+use tidegate_test_support::SeededRng;
 
 pub const NAME: &str = "policy_apply_10k_rules";
 const RULE_COUNT: u32 = 10_000;
@@ -77,7 +78,7 @@ fn generate_nft_rules(seed: u64) -> String {
     );
     for _ in 0..RULE_COUNT {
         let [source, destination] =
-            [0; 2].map(|_: u32| Ipv4Addr::from_bits(rng.random_address() & 0xffff_ff00));
+            [0; 2].map(|_: u32| Ipv4Addr::from_bits(crate::policies::random_address(&mut rng) & 0xffff_ff00));
         let port = policies::FIRST_APPLICATION_PORT + rng.below(200) as u16;
         let _ = writeln!(text, "    ip saddr {source}/24 ip daddr {destination}/24 udp dport {port} accept");
     }

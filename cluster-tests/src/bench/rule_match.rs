@@ -16,7 +16,8 @@ use super::BenchScale;
 use super::inproc::pin::CpuPinGuard;
 use super::inproc::{run_alternating, time_seconds};
 use super::report::{BenchMethod, BenchRow, BetterWhen};
-use crate::policies::{self, FIRST_APPLICATION_PORT, LAST_RULE_PORT, PolicyShape, SeededRng};
+use crate::policies::{self, FIRST_APPLICATION_PORT, LAST_RULE_PORT, PolicyShape};
+use tidegate_test_support::SeededRng;
 
 pub const NAME: &str = "rule_match";
 /// The maximum ratio of the lookup cost with 10,000 rules to that with 10.
@@ -165,7 +166,7 @@ impl BenchPolicy {
     fn random_address(&self, addresses: &[AddressRef], rng: &mut SeededRng) -> Addr {
         let prefixes =
             addresses.first().and_then(|entry| self.file.address_prefixes(entry)).unwrap_or_default();
-        let random = rng.random_address();
+        let random = crate::policies::random_address(rng);
         let address = match prefixes.len() as u32 {
             0 => random,
             count => match prefixes[rng.below(count) as usize] {

@@ -7,9 +7,9 @@ use super::{ChaosOptions, evidence, resources};
 use crate::LabError;
 use crate::ecmp::{BgpSite, Fault, SiteTraffic, Suite, adapt_spec};
 use crate::lab::{Lab, LabSpec};
-use crate::policies::SeededRng;
 use crate::sys::StopFlag;
 use crate::sys::deadline::Deadline;
+use tidegate_test_support::SeededRng;
 
 const NODES: u32 = 3;
 

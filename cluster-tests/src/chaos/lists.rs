@@ -14,9 +14,9 @@ use super::leaks::{CATCH_UP_TIME, LeakContext, LeakTolerance};
 use super::probes::{NEXT_HOPS, NextHop, Probe, Prober, SOURCE_COUNT, source_address};
 use crate::LabError;
 use crate::lab::{LabMember, MemberGroupView};
-use crate::policies::SeededRng;
 use crate::sys::deadline::{Deadline, check_failed};
 use crate::sys::{ProgramOutput, StopFlag};
+use tidegate_test_support::SeededRng;
 
 /// The source that is never denied. Its probes show that a next hop forwards at all.
 const CONTROL_SOURCE: u8 = SOURCE_COUNT - 1;

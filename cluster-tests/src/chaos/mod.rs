@@ -35,12 +35,12 @@ use std::time::{Duration, Instant};
 
 use crate::LabError;
 use crate::lab::GatewayMode;
-use crate::policies::SeededRng;
 use crate::sys::StopFlag;
 use crate::sys::deadline::check_failed;
 use cluster::ChaosCluster;
 use lists::ListChecks;
 use schedule::{Fault, Role, Round, rounds};
+use tidegate_test_support::SeededRng;
 
 /// Maximum traffic interruption for a single fault. This is the limit that drills use: four times the failure
 /// detection time of the lab's policy, plus one second.

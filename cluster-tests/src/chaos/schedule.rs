@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::policies::SeededRng;
+use tidegate_test_support::SeededRng;
 
 /// Possible fault durations, except for faults with `FaultDuration::UntilTrafficRecovers`.
 const FAULT_DURATIONS_MS: [u32; 6] = [300, 1_000, 2_500, 5_000, 9_000, 15_000];

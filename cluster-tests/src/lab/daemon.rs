@@ -1,9 +1,8 @@
 //! Manages a member's daemon: starts it so that it can outlive this process, waits for readiness, and stops
 //! it by process ID.
 
+use crate::sys::HttpConnection;
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -19,9 +18,6 @@ use crate::sys::{Netns, ProcessId, StopFlag, describe_kernel_stacks, read_file, 
 const READY_TIMEOUT_S: u64 = 60;
 /// The time allowed for a graceful shutdown before the daemon is killed.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The HTTP timeout. On a busy machine, a response can take seconds.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A shell wrapper that raises the scheduling weight of its session (autogroup) above all others, and then
 /// executes its arguments. With autogrouping, the kernel divides CPU time between sessions first, and a
@@ -183,52 +179,6 @@ fn stop_all(processes: &[ProcessId]) {
 
 /// Sends an HTTP GET to the daemon's metrics address inside its namespace. Returns the status and the body.
 pub fn http_get(netns: &Netns, path: &str) -> Result<(u16, String), LabError> {
-    let fail = |source| LabError::system(format!("GET http://{METRICS_LISTEN}{path}"), source);
-    let text = netns.run(|| -> std::io::Result<String> {
-        let address: SocketAddr = METRICS_LISTEN.parse().map_err(std::io::Error::other)?;
-        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
-        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n")?;
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response)?;
-        Ok(String::from_utf8_lossy(&response).into_owned())
-    })?;
-    parse_response(&text.map_err(fail)?)
-        .ok_or_else(|| LabError::CheckFailed(format!("http://{METRICS_LISTEN}{path} did not answer in HTTP")))
-}
-
-fn parse_response(text: &str) -> Option<(u16, String)> {
-    let (head, body) = text.split_once("\r\n\r\n")?;
-    let status = head.split_ascii_whitespace().nth(1)?.parse().ok()?;
-    let chunked = head.to_ascii_lowercase().contains("transfer-encoding: chunked");
-    Some((status, if chunked { decode_chunked(body) } else { body.to_owned() }))
-}
-
-/// Decodes a chunked HTTP/1.1 body, stopping at a truncated chunk.
-fn decode_chunked(mut body: &str) -> String {
-    let mut out = String::new();
-    while let Some((size, rest)) = body.split_once("\r\n") {
-        let Ok(size) = usize::from_str_radix(size.trim(), 16) else { break };
-        let Some(chunk) = rest.get(..size) else { break };
-        if size == 0 {
-            break;
-        }
-        out += chunk;
-        body = rest.get(size + 2..).unwrap_or_default();
-    }
-    out
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_http_status_and_body() {
-        let plain = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 3\r\n\r\nno\n";
-        assert_eq!(parse_response(plain), Some((503, "no\n".into())));
-        let chunked = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n";
-        assert_eq!(parse_response(chunked), Some((200, "abcde".into())));
-        assert_eq!(parse_response("garbage"), None);
-    }
+    let address = METRICS_LISTEN.parse().expect("the constant is a socket address");
+    HttpConnection::connect_tcp(netns, address)?.exchange("GET", path, "")
 }

@@ -1,4 +1,4 @@
-//! A minimal keep-alive HTTP client. Benchmarks use it to measure response time without connection setup, and
+//! The lab's blocking HTTP client, which keeps its connection. Benchmarks use it to measure response time without connection setup, and
 //! labs use it to poll a daemon without starting the CLI.
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -18,7 +18,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 trait HttpStream: Read + Write + Send {}
 impl<T: Read + Write + Send> HttpStream for T {}
 
-/// An open connection to a JSON API.
+/// An open connection to an HTTP server.
 pub struct HttpConnection {
     stream: BufReader<Box<dyn HttpStream>>,
     peer: String,
@@ -38,7 +38,7 @@ impl HttpConnection {
     /// Connects to an address inside a namespace.
     pub fn connect_tcp(netns: &Netns, address: SocketAddr) -> Result<HttpConnection, LabError> {
         let connected = netns.run(|| {
-            let stream = TcpStream::connect_timeout(&address, Duration::from_secs(5))?;
+            let stream = TcpStream::connect_timeout(&address, Duration::from_secs(30))?;
             stream.set_nodelay(true)?;
             stream.set_read_timeout(Some(READ_TIMEOUT)).map(|()| stream)
         })?;
@@ -77,43 +77,54 @@ impl HttpConnection {
     }
 
     fn request_text(&mut self, method: &str, path: &str, body: &str) -> Result<String, LabError> {
-        let method_and_path = format!("{method} {path}");
-        let (status, response) = self
-            .send_and_receive(&method_and_path, body)
-            .map_err(|source| LabError::system(format!("{method_and_path} to {}", self.peer), source))?;
+        let (status, response) = self.exchange(method, path, body)?;
         if !(200..300).contains(&status) {
             let response = response.trim();
             return Err(LabError::CheckFailed(format!(
-                "{method_and_path} to {}: HTTP {status} {response}",
+                "{method} {path} to {}: HTTP {status} {response}",
                 self.peer
             )));
         }
         Ok(response)
     }
 
-    fn send_and_receive(&mut self, method_and_path: &str, body: &str) -> std::io::Result<(u16, String)> {
-        let header_text = format!(
-            "{method_and_path} HTTP/1.1\r\nHost: bench\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
+    /// Sends a request, and returns the response's status and body.
+    pub fn exchange(&mut self, method: &str, path: &str, body: &str) -> Result<(u16, String), LabError> {
+        let response = self.send(method, path, body).and_then(|(status, length)| {
+            let bytes = match length {
+                Some(length) => self.read_bytes(length as usize)?,
+                None => self.read_chunked_body()?,
+            };
+            Ok((status, String::from_utf8_lossy(&bytes).into_owned()))
+        });
+        response.map_err(|source| LabError::system(format!("{method} {path} to {}", self.peer), source))
+    }
+
+    /// Sends a request, and reads the head of the response. Returns the status, and the body's length unless it is chunked.
+    pub fn send(&mut self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, Option<u64>)> {
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nHost: lab\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
         // Use a single write. A second write would wait for the ACK of the first.
-        self.stream.get_mut().write_all(&[header_text.as_bytes(), body.as_bytes()].concat())?;
-        let status = self.read_line()?.split_ascii_whitespace().nth(1).and_then(|code| code.parse().ok());
-        let status = status.ok_or_else(|| std::io::Error::other("no HTTP status"))?;
-        let (mut length, mut chunked) = (0, false);
-        loop {
-            let header = self.read_line()?.to_ascii_lowercase();
-            match header.split_once(':') {
-                None => break,
-                Some(("content-length", value)) => {
-                    length = value.trim().parse().map_err(std::io::Error::other)?;
-                }
-                Some(("transfer-encoding", value)) => chunked = value.contains("chunked"),
-                Some(_) => {}
-            }
+        self.stream.get_mut().write_all(request.as_bytes())?;
+        let mut head = String::new();
+        while !head.ends_with("\n\n") {
+            head += &(self.read_line()? + "\n");
         }
-        let bytes = if chunked { self.read_chunked_body()? } else { self.read_bytes(length)? };
-        Ok((status, String::from_utf8_lossy(&bytes).into_owned()))
+        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut response = httparse::Response::new(&mut headers);
+        response.parse(head.as_bytes()).map_err(std::io::Error::other)?;
+        let header = |name: &str| response.headers.iter().find(|it| it.name.eq_ignore_ascii_case(name));
+        let length = header("content-length").map_or("0".into(), |it| String::from_utf8_lossy(it.value));
+        let length = length.parse().map_err(std::io::Error::other)?;
+        let status = response.code.ok_or_else(|| std::io::Error::other("no HTTP status"))?;
+        Ok((status, header("transfer-encoding").is_none().then_some(length)))
+    }
+
+    /// Returns the stream, which is at the start of the body after [`HttpConnection::send`].
+    pub fn into_body(self) -> impl Read {
+        self.stream
     }
 
     fn read_line(&mut self) -> std::io::Result<String> {
@@ -165,5 +176,6 @@ mod tests {
                 .to_string()
                 .contains("503 no")
         );
+        assert!(post_with_canned_response("garbage\r\n\r\n").is_err());
     }
 }

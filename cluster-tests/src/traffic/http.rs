@@ -5,12 +5,13 @@ use std::io::{self, BufWriter, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tidegate_test_support::SeededRng;
 
 use sha2::{Digest, Sha256};
 
 use super::TrafficThreads;
 use crate::LabError;
-use crate::sys::{Netns, StopFlag};
+use crate::sys::{HttpConnection, Netns, StopFlag};
 
 const CHUNK_BYTES: usize = 256 * 1024;
 const IO_TIMEOUT: Duration = Duration::from_secs(20);
@@ -40,14 +41,12 @@ pub fn fetch(
     stop: &StopFlag,
     mut progress: impl FnMut(u64) + Send,
 ) -> Result<(u64, String), LabError> {
-    let fetched = netns.run(|| -> io::Result<(u64, String)> {
-        let mut stream = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
-        stream.set_read_timeout(Some(IO_TIMEOUT))?;
-        write!(stream, "GET /file HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-        let (status, expected) = read_response_header(&mut stream)?;
-        if status != 200 {
-            return Err(io::Error::other(format!("HTTP status {status}")));
-        }
+    let mut connection = HttpConnection::connect_tcp(netns, address)?;
+    let fetched = connection.send("GET", "/file", "").and_then(|head| {
+        let (200, Some(expected)) = head else {
+            return Err(io::Error::other(format!("HTTP status {}", head.0)));
+        };
+        let mut stream = connection.into_body();
         let mut hash = Sha256::new();
         let mut buffer = vec![0; CHUNK_BYTES];
         let mut total = 0;
@@ -66,7 +65,7 @@ pub fn fetch(
             }
         }
         Ok((total, hex(&hash.finalize())))
-    })?;
+    });
     stop.check()?;
     fetched.map_err(|error| LabError::system(format!("GET http://{address}/file"), error))
 }
@@ -77,16 +76,12 @@ pub fn write_random_file(path: &Path, bytes: u64, seed: u64) -> Result<String, L
     let fail = |source| LabError::File { action: "write", path: PathBuf::from(path), source };
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, File::create(path).map_err(fail)?);
     let mut hash = Sha256::new();
-    let mut state = seed | 1;
+    let mut rng = SeededRng::new(seed);
     let mut chunk = vec![0u8; CHUNK_BYTES];
     let mut remaining = bytes;
     while remaining > 0 {
         for word in chunk.as_chunks_mut().0 {
-            // xorshift64 is fast and has no pattern that could hide corruption from a 16-bit checksum.
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            *word = state.to_le_bytes();
+            *word = rng.next_u64().to_le_bytes();
         }
         let length = remaining.min(CHUNK_BYTES as u64) as usize;
         hash.update(&chunk[..length]);
@@ -115,40 +110,6 @@ fn serve_file(mut stream: TcpStream, file: &Path) -> io::Result<()> {
     io::copy(&mut source, &mut stream).map(drop)
 }
 
-/// Reads the response header and returns the status and content length. Leaves the stream at the start of the
-/// body.
-fn read_response_header(stream: &mut impl Read) -> io::Result<(u16, u64)> {
-    let mut header = Vec::new();
-    let mut byte = [0];
-    while !header.ends_with(b"\r\n\r\n") {
-        stream.read_exact(&mut byte)?;
-        header.push(byte[0]);
-        if header.len() > 8192 {
-            return Err(io::Error::other("the response's head has no end"));
-        }
-    }
-    let text = String::from_utf8_lossy(&header).to_ascii_lowercase();
-    let status = text.split_ascii_whitespace().nth(1).and_then(|status| status.parse().ok());
-    let length = text.lines().find_map(|line| line.strip_prefix("content-length:")?.trim().parse().ok());
-    match (status, length) {
-        (Some(status), Some(length)) => Ok((status, length)),
-        _ => Err(io::Error::other("no status or content length in the response")),
-    }
-}
-
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn header_parsing_stops_at_body() {
-        let mut response: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
-        assert_eq!(read_response_header(&mut response).unwrap(), (200, 3));
-        assert_eq!(response, b"abc");
-        assert!(read_response_header(&mut &b"HTTP/1.1 200 OK\r\n\r\n"[..]).is_err());
-    }
 }

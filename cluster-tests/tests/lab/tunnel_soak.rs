@@ -2,6 +2,7 @@
 //! hour.
 
 use std::time::Duration;
+use tidegate_test_support::SeededRng;
 
 use tidegate_lab::lab::GatewayCredentials;
 use tidegate_lab::sys::{Netns, StopFlag, run_in, write_file};
@@ -180,21 +181,17 @@ fn ten_clients_keep_correct_access_through_disruptions() {
     // again.
     sleep(Duration::from_secs(2));
 
-    let mut rng_state: u64 =
-        std::env::var("TIDEGATE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
-    println!("by the seed {rng_state}");
-    let mut random_below = |bound: usize| {
-        rng_state = rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (rng_state >> 33) as usize % bound
-    };
+    let seed: u64 = std::env::var("TIDEGATE_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
+    println!("by the seed {seed}");
+    let mut rng = SeededRng::new(seed);
     let (start, mut round) = (now(), 0);
     while if is_soak_run() { start.elapsed() < SOAK_DURATION } else { round < ALL_DISRUPTIONS.len() } {
         let disruption = if is_soak_run() {
-            ALL_DISRUPTIONS[random_below(ALL_DISRUPTIONS.len())]
+            ALL_DISRUPTIONS[rng.below(ALL_DISRUPTIONS.len())]
         } else {
             ALL_DISRUPTIONS[round]
         };
-        let index = random_below(clients.len());
+        let index = rng.below(clients.len());
         println!("{:4} s: {disruption:?}, {}", start.elapsed().as_secs(), clients[index].name);
         let apply = |access: &AccessSettings| {
             gateway.apply_policy(&gateway_policy(&gateway.credentials, &access.auth_groups_toml()))
@@ -208,7 +205,7 @@ fn ten_clients_keep_correct_access_through_disruptions() {
             }
             Disruption::LinkLoss => {
                 clients[index].app.host.netns().ip("link set eth0 down").unwrap();
-                sleep(Duration::from_secs(1 + random_below(3) as u64));
+                sleep(Duration::from_secs(1 + rng.below(3) as u64));
                 clients[index].app.host.netns().ip("link set eth0 up").unwrap();
                 clients[index].restore_network();
             }
@@ -222,7 +219,7 @@ fn ten_clients_keep_correct_access_through_disruptions() {
                 apply(&access);
             }
             Disruption::PasswordChange => {
-                let (index, users) = (random_below(APP_USERS.len()), APP_USERS);
+                let (index, users) = (rng.below(APP_USERS.len()), APP_USERS);
                 access.password_changes[index] += 1;
                 apply(&access);
                 assert_eq!(clients[index].app.client.wait_for_exit(), Some(1));
@@ -230,7 +227,7 @@ fn ten_clients_keep_correct_access_through_disruptions() {
                 clients[index].log_in(&gateway);
             }
             Disruption::Revocation => {
-                let index = random_below(CERTIFICATE_USERS.len());
+                let index = rng.below(CERTIFICATE_USERS.len());
                 access.revoked_serials = vec![CERTIFICATE_USERS[index].1];
                 apply(&access);
                 let robot = clients.len() - CERTIFICATE_USERS.len() + index;

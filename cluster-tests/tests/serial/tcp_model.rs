@@ -5,20 +5,15 @@
 mod tcp;
 
 use crate::common::cluster::short_or_soak;
+use tidegate_test_support::SeededRng;
 
 /// Segments in each input.
 const SEGMENTS_PER_INPUT: usize = 40;
 
-/// Returns reproducible pseudorandom bytes (xorshift64*).
+/// Returns reproducible pseudorandom bytes.
 fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
-    let mut x = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut next = || {
-        x ^= x >> 12;
-        x ^= x << 25;
-        x ^= x >> 27;
-        (x.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 56) as u8
-    };
-    (0..length).map(|_| next()).collect()
+    let mut rng = SeededRng::new(seed);
+    (0..length).map(|_| rng.next_u64() as u8).collect()
 }
 
 /// Returns an input in which most segments continue where the previous one ended.

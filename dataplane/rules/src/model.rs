@@ -135,8 +135,9 @@ pub struct LogSettings {
 }
 
 /// The action that a rule applies to a flow (J1).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Action {
     /// Forward the packet and create a session.
     Permit,

@@ -19,8 +19,9 @@ pub const FAILURE_DETECTION_MS_MAX: u32 = 10_000;
 const PARK_TIMEOUT_RANGE_MS: std::ops::RangeInclusive<u64> = 20..=200;
 
 /// Determines whether a flow's first packet is held until peers acknowledge its session.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum SetupAck {
     /// Forward the packet immediately.
     #[default]
@@ -31,35 +32,15 @@ pub enum SetupAck {
     All,
 }
 
-impl SetupAck {
-    /// Returns the value as it is written in the policy.
-    pub fn name(self) -> &'static str {
-        match self {
-            SetupAck::None => "none",
-            SetupAck::One => "one",
-            SetupAck::All => "all",
-        }
-    }
-}
-
 /// The action for a first packet whose session was not acknowledged in time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum SetupAckTimeoutAction {
     /// Forward the packet.
     #[default]
     Release,
     /// Drop the packet and end its session.
     Drop,
-}
-
-impl SetupAckTimeoutAction {
-    /// Returns the value as it is written in the policy.
-    pub fn name(self) -> &'static str {
-        match self {
-            SetupAckTimeoutAction::Release => "release",
-            SetupAckTimeoutAction::Drop => "drop",
-        }
-    }
 }
 
 /// A set of IP protocol numbers.

@@ -531,11 +531,8 @@ mod tests {
     /// Fails if random segments in random order cause a panic, or yield more announcements than were sent.
     #[test]
     fn random_segments_do_not_panic() {
-        let mut random = 0x9e37_79b9_u64;
-        let mut random_below = |n: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (random >> 33) % n
-        };
+        let mut rng = tidegate_test_support::SeededRng::new(1);
+        let mut random_below = |end: u64| rng.below(end);
         let text = [PORT_COMMAND, b"\xff\xf4\r\n\n\r", PASV_REPLY, b"227-\n229 (|||9999|)\r\n", b"EPRT |2|"]
             .concat();
         let mut harness = ParserHarness::new();

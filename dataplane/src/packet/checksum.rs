@@ -114,16 +114,8 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Reference implementation of RFC 1071, which adds one 16-bit word at a time.
     fn reference_sum(bytes: &[u8]) -> u16 {
-        let mut total = 0u64;
-        for pair in bytes.chunks(2) {
-            total += u64::from(pair[0]) << 8 | u64::from(*pair.get(1).unwrap_or(&0));
-        }
-        while total > 0xffff {
-            total = (total & 0xffff) + (total >> 16);
-        }
-        total as u16
+        !tidegate_test_support::checksum::checksum(bytes)
     }
 
     proptest! {

@@ -24,9 +24,22 @@ pub use direction::Direction;
 ///
 /// It is stored in one byte of the session's hot cache line. It is never replicated: each node derives it
 /// from the per-direction tracking flags.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, VariantArray)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Debug,
+    serde::Serialize,
+    VariantArray,
+    strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum State {
     /// Not TCP: packets were seen in the original direction only.
     OneWay = 0,
@@ -63,27 +76,25 @@ impl State {
     pub fn is_closing(self) -> bool {
         matches!(self, State::TimeWait | State::Closed | State::Reset)
     }
-
-    /// Returns the stable external name of the state.
-    pub fn name(self) -> &'static str {
-        match self {
-            State::OneWay => "one_way",
-            State::Replied => "replied",
-            State::SynSent => "syn_sent",
-            State::SynReceived => "syn_received",
-            State::Established => "established",
-            State::HalfClosed => "half_closed",
-            State::TimeWait => "time_wait",
-            State::Closed => "closed",
-            State::Reset => "reset",
-        }
-    }
 }
 
 /// The reason for deleting a session.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, serde::Serialize, VariantArray)]
+#[derive(
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Debug,
+    serde::Serialize,
+    VariantArray,
+    strum::IntoStaticStr,
+)]
 #[serde(rename_all = "snake_case")]
 #[repr(u8)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum EndReason {
     /// The session was idle for longer than its timeout (J2).
     Aged = 0,
@@ -103,6 +114,7 @@ pub enum EndReason {
     /// The policy requires a peer to acknowledge new sessions (`replication.setup_ack`) and drops those that
     /// are not acknowledged. No peer answered in time, or the packet could not be queued to wait for an
     /// answer.
+    #[strum(serialize = "unacknowledged")]
     UnacknowledgedByPeer = 6,
     /// The routes changed, and the session could neither stay nor move.
     PathChanged = 7,
@@ -111,18 +123,4 @@ pub enum EndReason {
 impl EndReason {
     /// All reasons, indexed by discriminant.
     pub const ALL: [EndReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the stable external name of the reason.
-    pub fn name(self) -> &'static str {
-        match self {
-            EndReason::Aged => "aged",
-            EndReason::Closed => "closed",
-            EndReason::Reset => "reset",
-            EndReason::Cleared => "cleared",
-            EndReason::Denied => "denied",
-            EndReason::Superseded => "superseded",
-            EndReason::UnacknowledgedByPeer => "unacknowledged",
-            EndReason::PathChanged => "path_changed",
-        }
-    }
 }

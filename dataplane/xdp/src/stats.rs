@@ -2,84 +2,40 @@
 
 use tidegate_dataplane::route::PortId;
 
-/// Counters of one interface queue since its socket was opened. [`PortStats`] accumulates them across
-/// reopens.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueStats {
-    /// Frames received.
-    pub rx_packets: u64,
-    /// Bytes received, Ethernet headers included.
-    pub rx_bytes: u64,
-    /// Frames accepted for transmission, through the transmit ring or XDP batch transmit.
-    pub tx_packets: u64,
-    /// Bytes accepted for transmission, Ethernet headers included.
-    pub tx_bytes: u64,
-    /// The part of `tx_packets` that was sent by XDP batch transmit.
-    pub batch_tx_packets: u64,
-    /// Frames that found the transmit ring full (dropped as `transmit_full`), plus frames that XDP batch
-    /// transmit gave up on.
-    pub tx_ring_full: u64,
-    /// Number of times that the kernel found the fill ring empty (`rx_fill_ring_empty_descs`).
-    pub fill_ring_empty: u64,
-    /// Frames that the kernel dropped because the receive ring was full (`rx_ring_full`).
-    pub rx_ring_full: u64,
-    /// Frames that the kernel dropped for another reason, such as having no free packet buffer
-    /// (`rx_dropped`), plus packets for which the worker had no free jumbo frame.
-    pub kernel_dropped: u64,
-    /// Descriptors that the kernel rejected (`rx_invalid_descs + tx_invalid_descs`). A nonzero value
-    /// indicates a bug.
-    pub invalid_descriptors: u64,
-    /// Frames that a ring returned although they were not lent to the kernel. A nonzero value indicates a
-    /// bug.
-    pub frames_returned_but_not_lent: u64,
-    /// Transmit kicks (wakeup system calls) that failed for a reason other than a full queue or an interface
-    /// that is down. A deleted interface counts only if it makes the kick in `afxdp` panic.
-    pub kick_errors: u64,
-}
-
-impl QueueStats {
-    /// Adds another queue's counters.
-    pub fn add(&mut self, other: &QueueStats) {
-        self.combine_counters(other, |counter, other_value| counter.wrapping_add(other_value));
-    }
-
-    /// Subtracts counts that are attributed elsewhere, saturating at zero.
-    pub(crate) fn subtract(&mut self, other: &QueueStats) {
-        self.combine_counters(other, |counter, other_value| counter.saturating_sub(other_value));
-    }
-
-    fn combine_counters(&mut self, other: &QueueStats, operation: impl Fn(u64, u64) -> u64) {
-        let QueueStats {
-            rx_packets,
-            rx_bytes,
-            tx_packets,
-            tx_bytes,
-            batch_tx_packets,
-            tx_ring_full,
-            fill_ring_empty,
-            rx_ring_full,
-            kernel_dropped,
-            invalid_descriptors,
-            frames_returned_but_not_lent,
-            kick_errors,
-        } = self;
-        let pairs = [
-            (rx_packets, other.rx_packets),
-            (rx_bytes, other.rx_bytes),
-            (tx_packets, other.tx_packets),
-            (tx_bytes, other.tx_bytes),
-            (batch_tx_packets, other.batch_tx_packets),
-            (tx_ring_full, other.tx_ring_full),
-            (fill_ring_empty, other.fill_ring_empty),
-            (rx_ring_full, other.rx_ring_full),
-            (kernel_dropped, other.kernel_dropped),
-            (invalid_descriptors, other.invalid_descriptors),
-            (frames_returned_but_not_lent, other.frames_returned_but_not_lent),
-            (kick_errors, other.kick_errors),
-        ];
-        for (counter, other_value) in pairs {
-            *counter = operation(*counter, other_value);
-        }
+tidegate_dataplane::counters! {
+    /// Counters of one interface queue since its socket was opened. [`PortStats`] accumulates them across
+    /// reopens.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct QueueStats {
+        /// Frames received.
+        pub rx_packets: u64,
+        /// Bytes received, Ethernet headers included.
+        pub rx_bytes: u64,
+        /// Frames accepted for transmission, through the transmit ring or XDP batch transmit.
+        pub tx_packets: u64,
+        /// Bytes accepted for transmission, Ethernet headers included.
+        pub tx_bytes: u64,
+        /// The part of `tx_packets` that was sent by XDP batch transmit.
+        pub batch_tx_packets: u64,
+        /// Frames that found the transmit ring full (dropped as `transmit_full`), plus frames that XDP batch
+        /// transmit gave up on.
+        pub tx_ring_full: u64,
+        /// Number of times that the kernel found the fill ring empty (`rx_fill_ring_empty_descs`).
+        pub fill_ring_empty: u64,
+        /// Frames that the kernel dropped because the receive ring was full (`rx_ring_full`).
+        pub rx_ring_full: u64,
+        /// Frames that the kernel dropped for another reason, such as having no free packet buffer
+        /// (`rx_dropped`), plus packets for which the worker had no free jumbo frame.
+        pub kernel_dropped: u64,
+        /// Descriptors that the kernel rejected (`rx_invalid_descs + tx_invalid_descs`). A nonzero value
+        /// indicates a bug.
+        pub invalid_descriptors: u64,
+        /// Frames that a ring returned although they were not lent to the kernel. A nonzero value indicates a
+        /// bug.
+        pub frames_returned_but_not_lent: u64,
+        /// Transmit kicks (wakeup system calls) that failed for a reason other than a full queue or an interface
+        /// that is down. A deleted interface counts only if it makes the kick in `afxdp` panic.
+        pub kick_errors: u64,
     }
 }
 
@@ -170,80 +126,40 @@ pub struct PortStats {
     pub is_tagged: bool,
 }
 
-/// The XDP program's frame counters.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ProgramStats {
-    /// Passed to the kernel: destination is an address of this node.
-    pub pass_local: u64,
-    /// Passed to the kernel: ARP.
-    pub pass_arp: u64,
-    /// Passed to the kernel: link-local scope, including neighbour discovery.
-    pub pass_link_local: u64,
-    /// Passed to the kernel: LLDP, LACP, spanning tree, IS-IS.
-    pub pass_link_control: u64,
-    /// GSO packets that the internal pair segmented.
-    pub pass_to_segmenter: u64,
-    /// Dropped: transit traffic on a queue with no bound socket.
-    pub drop_no_socket: u64,
-    /// Dropped: larger than a packet buffer, and could not be segmented.
-    pub drop_too_large: u64,
-    /// Dropped: received on an interface other than the one to which the sockets are bound, such as a bond
-    /// member.
-    pub drop_wrong_ingress_device: u64,
-    /// Dropped: transit traffic on an inactive bond member. This is normal, because switches flood frames to it.
-    pub drop_inactive_member: u64,
-    /// Dropped: a promiscuous bridge's copy of a frame for another host.
-    pub drop_other_host: u64,
-    /// Dropped: a queue of the internal pair was full.
-    pub drop_pair_full: u64,
+tidegate_dataplane::counters! {
+    /// The XDP program's frame counters.
+    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+    pub struct ProgramStats {
+        /// Passed to the kernel: destination is an address of this node.
+        pub pass_local: u64,
+        /// Passed to the kernel: ARP.
+        pub pass_arp: u64,
+        /// Passed to the kernel: link-local scope, including neighbour discovery.
+        pub pass_link_local: u64,
+        /// Passed to the kernel: LLDP, LACP, spanning tree, IS-IS.
+        pub pass_link_control: u64,
+        /// GSO packets that the internal pair segmented.
+        pub pass_to_segmenter: u64,
+        /// Dropped: transit traffic on a queue with no bound socket.
+        pub drop_no_socket: u64,
+        /// Dropped: larger than a packet buffer, and could not be segmented.
+        pub drop_too_large: u64,
+        /// Dropped: received on an interface other than the one to which the sockets are bound, such as a bond
+        /// member.
+        pub drop_wrong_ingress_device: u64,
+        /// Dropped: transit traffic on an inactive bond member. This is normal, because switches flood frames to it.
+        pub drop_inactive_member: u64,
+        /// Dropped: a promiscuous bridge's copy of a frame for another host.
+        pub drop_other_host: u64,
+        /// Dropped: a queue of the internal pair was full.
+        pub drop_pair_full: u64,
+    }
 }
 
 impl ProgramStats {
     /// Returns the number of frames that the program passed to the kernel.
     pub(crate) fn total_passed(&self) -> u64 {
         self.pass_local + self.pass_arp + self.pass_link_local + self.pass_link_control
-    }
-
-    /// Adds another program's counters.
-    pub(crate) fn add(&mut self, other: &ProgramStats) {
-        self.combine_counters(other, u64::saturating_add);
-    }
-
-    /// Subtracts counts that are attributed elsewhere, saturating at zero.
-    pub(crate) fn subtract(&mut self, other: &ProgramStats) {
-        self.combine_counters(other, u64::saturating_sub);
-    }
-
-    fn combine_counters(&mut self, other: &ProgramStats, operation: impl Fn(u64, u64) -> u64) {
-        let ProgramStats {
-            pass_local,
-            pass_arp,
-            pass_link_local,
-            pass_link_control,
-            pass_to_segmenter,
-            drop_no_socket,
-            drop_too_large,
-            drop_wrong_ingress_device,
-            drop_inactive_member,
-            drop_other_host,
-            drop_pair_full,
-        } = self;
-        let pairs = [
-            (pass_local, other.pass_local),
-            (pass_arp, other.pass_arp),
-            (pass_link_local, other.pass_link_local),
-            (pass_link_control, other.pass_link_control),
-            (pass_to_segmenter, other.pass_to_segmenter),
-            (drop_no_socket, other.drop_no_socket),
-            (drop_too_large, other.drop_too_large),
-            (drop_wrong_ingress_device, other.drop_wrong_ingress_device),
-            (drop_inactive_member, other.drop_inactive_member),
-            (drop_other_host, other.drop_other_host),
-            (drop_pair_full, other.drop_pair_full),
-        ];
-        for (counter, other_value) in pairs {
-            *counter = operation(*counter, other_value);
-        }
     }
 }
 

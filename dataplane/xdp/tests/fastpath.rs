@@ -46,6 +46,7 @@ use tidegate_dataplane::fragment::FragmentConfig;
 use tidegate_dataplane::names::{NameRegistry, ZoneId};
 use tidegate_dataplane::route::{NextHop, PortId, PortInfo, Route, RouteSnapshot, SnapshotBuilder};
 use tidegate_dataplane::time::Now;
+use tidegate_test_support::SeededRng;
 use tidegate_xdp::fastpath::FastPathMaps;
 use tidegate_xdp::program::{Hook, TestRunVerdict, XdpProgram};
 use translation::{Ipv6Translation, comparable};
@@ -133,34 +134,14 @@ impl tcp::drive::FastPathDriver for KernelFastPath {
     }
 }
 
-/// A seeded xorshift64* generator, which makes every run identical.
-struct Random(u64);
-
-impl Random {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 32
-    }
-
-    fn below(&mut self, n: u64) -> u64 {
-        self.next() % n
-    }
-
-    fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
-
 /// Fails if any packet of an offloaded connection gets a different verdict than rows J4 to J7 specify, or
 /// leaves the session in a different state than the model.
 #[root_test]
 fn j4_j5_j6_j7_fastpath_matches_tcp_model() {
     let mut fastpath = KernelFastPath::new(16);
     for seed in 1..=1_500u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let mut data: Vec<u8> = (0..2 + 40 * 6).map(|_| random.next() as u8).collect();
+        let mut random = SeededRng::new(seed);
+        let mut data: Vec<u8> = (0..2 + 40 * 6).map(|_| random.next_u64() as u8).collect();
         let stray_threshold = [0, 1, 2, 5][(seed % 4) as usize];
         for (n, step) in data[2..].chunks_mut(6).enumerate() {
             if n < 4 {
@@ -191,8 +172,8 @@ fn j4_j6_fastpath_open_and_close_match_model() {
     const INPUT_COUNT: u64 = 12_000;
     let mut fastpath = KernelFastPath::new(16);
     for seed in 1..=INPUT_COUNT {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let mut data: Vec<u8> = (0..2 + 10 * 6).map(|_| random.next() as u8).collect();
+        let mut random = SeededRng::new(seed);
+        let mut data: Vec<u8> = (0..2 + 10 * 6).map(|_| random.next_u64() as u8).collect();
         for (n, step) in data[2..].chunks_mut(6).enumerate() {
             let delay_byte = if random.one_in(8) { step[5] } else { step[5] & 0x5f };
             // ACK, ACK with PSH, ACK with FIN, and ACK with URG, which takes the slow path.
@@ -229,13 +210,13 @@ fn j7_old_segments_are_dropped_after_slow_path_data() {
     const URGENT_ACK: u8 = 14;
     let mut fastpath = KernelFastPath::new(16);
     for seed in 1..=500u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let mut data = vec![random.next() as u8 & !4, 0];
+        let mut random = SeededRng::new(seed);
+        let mut data = vec![random.next_u64() as u8 & !4, 0];
         [0, 3, 4, 5].into_iter().for_each(|flags_byte| data.extend([flags_byte, 0, 0, 0, 0, 0]));
         for _ in 0..40 {
             let sender = random.below(2) as u8;
             // Up to 255 times 1460 bytes before the edge of the window, or after it.
-            let (offset, amount) = (0x50 | (random.next() as u8 & 0x80), random.next() as u8);
+            let (offset, amount) = (0x50 | (random.next_u64() as u8 & 0x80), random.next_u64() as u8);
             data.extend(match random.below(6) {
                 // At the far edge of the window.
                 0..3 => [URGENT_ACK | sender, 7, 0, 0, 0, 0],
@@ -387,7 +368,7 @@ fn fastpath_output_matches_engine_only() {
 /// Sends random packets through an engine with `fastpath` and an engine without it, and compares the results.
 /// Odd seeds use IPv4 NAT, and four seeds in a row cover each translation of IPv6.
 fn compare_with_engine(fastpath: &mut impl tcp::drive::FastPathDriver, seed: u64) {
-    let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let mut random = SeededRng::new(seed);
     let translation = Ipv6Translation::ALL[(seed % 4) as usize];
     let extra_policy = &[if seed.is_multiple_of(2) { "" } else { NAT_RULES }, translation.policy()].concat();
     let (mut accelerated, mut reference) = (build_engine(extra_policy), build_engine(extra_policy));

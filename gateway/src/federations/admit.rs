@@ -73,21 +73,26 @@ pub enum AdmissionError {
 }
 
 /// The reason why a reconnect token was rejected (B7). It is not disclosed to the client.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum TokenRefusal {
     /// The token is malformed or names a different app than the request, or its federation (shared login),
     /// app or authentication group does not exist.
     Unknown,
     /// The token was not signed for this connection with a seed that is still accepted.
+    #[strum(serialize = "forged")]
     BadSignature,
     /// This token or a later one has already been used.
+    #[strum(serialize = "used")]
     Replayed,
     /// The last full authentication has expired.
     Expired,
     /// The policy no longer accepts the credentials of the original login.
+    #[strum(serialize = "withdrawn")]
     CredentialsRevoked,
     /// Reconnect tokens are disabled for the authentication group, or the tunnel request would also be
     /// refused with credentials.
+    #[strum(serialize = "off")]
     Disabled,
     /// The group has no free address.
     NoAddress,
@@ -95,19 +100,6 @@ pub enum TokenRefusal {
 
 impl TokenRefusal {
     pub const ALL: [TokenRefusal; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the label used in metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            TokenRefusal::Unknown => "unknown",
-            TokenRefusal::BadSignature => "forged",
-            TokenRefusal::Replayed => "used",
-            TokenRefusal::Expired => "expired",
-            TokenRefusal::CredentialsRevoked => "withdrawn",
-            TokenRefusal::Disabled => "off",
-            TokenRefusal::NoAddress => "no_address",
-        }
-    }
 }
 
 impl FederationTable {

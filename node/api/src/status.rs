@@ -87,7 +87,7 @@ impl From<Description> for ConditionInfo {
     fn from(it: Description) -> ConditionInfo {
         ConditionInfo {
             code: it.code.to_owned(),
-            severity: it.severity.name().to_owned(),
+            severity: it.severity.into_str().to_owned(),
             message: it.message,
             remedy: it.remedy.to_owned(),
         }

@@ -1,7 +1,29 @@
-//! Formats values for people. The functions append to a buffer, because a listing can have a million rows.
+//! Formats and parses values for people. Most functions append to a buffer, because a listing can have a million rows.
 
 // Writing to a `String` cannot fail, so the results of `write!` are ignored.
 use std::fmt::{Display, Write};
+use std::time::Duration;
+
+/// Parses a number of seconds, or a duration such as `30s`, `5m` or `1d 12h`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let text = text.trim();
+    text.parse().map(Duration::from_secs).or_else(|_| humantime::parse_duration(text)).ok()
+}
+
+/// Formats a measured time as `3.2 ms`, `104 ms`, `2.41 s` or `1m02s`.
+pub fn format_duration_ms(ms: f64) -> String {
+    match ms {
+        _ if ms < 9.95 && ms.fract() != 0.0 => format!("{ms:.1} ms"),
+        _ if ms < 999.5 => format!("{ms:.0} ms"),
+        _ if ms < 9_995.0 => format!("{:.2} s", ms / 1000.0),
+        _ if ms < 60_000.0 => format!("{:.1} s", ms / 1000.0),
+        _ => {
+            let mut text = String::new();
+            push_duration(&mut text, Some(ms / 1000.0));
+            text
+        }
+    }
+}
 
 /// Appends seconds as `4.2s`, `29m58s` or `31d23h`, and `None` as `never`.
 pub fn push_duration(out: &mut String, seconds: Option<f64>) {

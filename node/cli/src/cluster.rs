@@ -55,7 +55,7 @@ pub(super) async fn run(
             print_join_response(output, &joined, "joined")
         }
         ClusterCommand::Token(TokenCommand::Create { ttl, role }) => {
-            run_token_create(client, output, ttl, role.name()).await
+            run_token_create(client, output, ttl, role.into_str()).await
         }
         ClusterCommand::Token(TokenCommand::List) => run_token_list(client, output).await,
         ClusterCommand::Token(TokenCommand::Revoke { id }) => {

@@ -1,17 +1,14 @@
 //! The `events` command: prints the event log of all nodes.
 
 use super::OutputFormat;
-use super::output::{
-    format_duration, layout, or_dash, print, print_json, print_table, warn_unanswered_nodes,
-};
+use super::output::{layout, or_dash, print, print_json, print_table, warn_unanswered_nodes};
 use tidegate_api::client::ControlClient;
 use tidegate_api::exit::{CommandResult, Exit};
 use tidegate_api::markup::escape_line;
 use tidegate_api::request;
+use tidegate_api::value_text::format_duration_ms;
 use tidegate_api::{EventInfo, EventLine, EventList, EventQuery};
 
-/// Durations below this number of milliseconds are shown in milliseconds, and others in larger units.
-const SHOW_AS_MILLISECONDS_BELOW_MS: u64 = 10_000;
 /// On a narrower terminal, events are printed as sentences, as with `--follow`.
 const TERMINAL_WIDTH_FOR_TABLE_MIN: usize = 110;
 
@@ -40,7 +37,7 @@ pub(super) async fn run_list(
                     event.time.clone(),
                     event.node.clone(),
                     event.text.clone(),
-                    or_dash(event.took_ms.map(format_elapsed)),
+                    or_dash(event.took_ms.map(|ms| format_duration_ms(ms as f64))),
                     or_dash(event.moved_sessions),
                     or_dash(event.cause_text()),
                 ];
@@ -86,7 +83,7 @@ fn format_event_line(line: &EventLine) -> String {
 fn format_event(event: &EventInfo) -> String {
     let mut text = format!("{}  {}  {}", event.time, event.node, event.text);
     let details = [
-        event.took_ms.map(format_elapsed),
+        event.took_ms.map(|ms| format_duration_ms(ms as f64)),
         event.moved_sessions.map(|count| tidegate_api::format_count(count, "session")),
     ];
     let details: Vec<String> = details.into_iter().flatten().collect();
@@ -97,14 +94,6 @@ fn format_event(event: &EventInfo) -> String {
         text.push_str(&format!(": {cause}"));
     }
     escape_line(&text).into_owned()
-}
-
-fn format_elapsed(ms: u64) -> String {
-    if ms < SHOW_AS_MILLISECONDS_BELOW_MS {
-        format!("{ms} ms")
-    } else {
-        format_duration(Some(ms as f64 / 1e3))
-    }
 }
 
 #[cfg(test)]
@@ -143,6 +132,6 @@ mod tests {
         );
         let bare = EventInfo { took_ms: None, moved_sessions: None, cause: None, ..event };
         assert_eq!(format_event(&bare), "2026-01-31T03:00:00.000Z  fw-2  took group 1 from fw-1");
-        assert_eq!((format_elapsed(9_999).as_str(), format_elapsed(75_000).as_str()), ("9999 ms", "1m15s"));
+        assert_eq!([9_990.0, 75_000.0].map(format_duration_ms), ["9.99 s", "1m15s"]);
     }
 }

@@ -323,7 +323,8 @@ pub struct SyslogConfig {
 }
 
 /// The `log.syslog.transport` setting.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum SyslogTransport {
     /// One message per datagram (RFC 5426).
     Udp,
@@ -342,17 +343,6 @@ pub struct SyslogTls {
     pub ca: Option<PathBuf>,
     /// The client certificate and key files, for a server that requires client authentication.
     pub certificate_and_key: Option<(PathBuf, PathBuf)>,
-}
-
-impl SyslogTransport {
-    /// Returns the name that `node.toml` uses for this transport.
-    pub fn name(&self) -> &'static str {
-        match self {
-            SyslogTransport::Udp => "udp",
-            SyslogTransport::Tcp => "tcp",
-            SyslogTransport::Tls(_) => "tls",
-        }
-    }
 }
 
 /// An error from reading or validating a configuration.

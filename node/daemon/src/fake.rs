@@ -10,8 +10,8 @@ use crate::core::delivery::UpdateDelivery;
 use crate::core::journal;
 use crate::core::journal::EventJournal;
 use crate::core::list_store::AddressListStore;
-use crate::drills::faults::FaultInjector;
-use crate::drills::running::DrillCoordinatorState;
+use crate::drill_state::DrillCoordinatorState;
+use crate::faults::FaultInjector;
 use crate::gateway::Gateway;
 use crate::lists::ListEditor;
 use crate::node::Node;
@@ -46,6 +46,7 @@ use tidegate_rules::Policy;
 use tidegate_sync::cluster::{Command, Outcome, Role, StoreId};
 use tidegate_sync_net::clock::time_since_system_boot;
 use tidegate_sync_net::cluster::{LocalClusterMember, MemberOptions};
+use tidegate_test_support::checksum::checksum;
 use tidegate_workers::dataplane::NoDataplane;
 use tidegate_workers::metrics::{EngineMetrics, WorkerMetrics};
 use tidegate_workers::replicated_engine::ReplicatedEngine;
@@ -519,13 +520,6 @@ fn ipv4_frame(protocol: u8, source: [u8; 4], l4: &[u8]) -> Vec<u8> {
     let sum = checksum(&ip);
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
     [&MAC.0[..], &[2, 0, 0, 0, 0, 8, 8, 0], &ip, l4].concat()
-}
-
-/// Computes the Internet checksum (RFC 1071).
-fn checksum(bytes: &[u8]) -> u16 {
-    let sum: u32 = bytes.chunks(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !((folded & 0xffff) + (folded >> 16)) as u16
 }
 
 mod tests {

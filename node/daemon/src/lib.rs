@@ -30,10 +30,13 @@
 //! | `schedules` | Compares the members' clocks, and records when scheduled rules switch |
 //! | `services` | The nftables rules that restrict access to the node itself |
 //! | `gateway` | The VPN gateway (CONNECT-IP and WireGuard) |
-//! | `drills` | Failure drills: planning, fault injection and evaluation |
+//! | `faults`, `drill_state` | The fault that is injected into this node, the drill that it coordinates, and earlier reports |
 //! | `telemetry` | Flow logs, rule hit counts, load history and the daemon's log output |
 //! | `report` | Status, metrics and the status page |
-//! | `control` | API handlers for operators and other members |
+//! | `commands` | The commands of operators and other members |
+//! | `explain` | Tracing why a flow is forwarded or dropped |
+//! | `drills` | Planning, running and evaluating failure drills |
+//! | `control` | Serves the API |
 //! | `fake` | A node without network interfaces, for tests |
 //!
 //! The pure crates contain the logic, and this crate connects them to the system. Clocks and randomness are
@@ -44,11 +47,15 @@
 
 mod ageing;
 mod cluster;
+mod commands;
 mod control;
 mod core;
+mod drill_state;
 mod drills;
+mod explain;
 #[cfg(test)]
 mod fake;
+mod faults;
 mod gateway;
 mod health;
 mod lists;
@@ -68,5 +75,5 @@ mod syn_cookie;
 mod telemetry;
 mod uplinks;
 
-pub use drills::faults::pause_parent;
+pub use faults::pause_parent;
 pub use process::start::{predict_startup, run, run_with_test_routes};

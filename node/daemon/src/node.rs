@@ -4,10 +4,10 @@ use crate::ageing::AgeingManager;
 use crate::cluster::MemberStarter;
 use crate::core::NodeCore;
 use crate::core::display;
-use crate::core::journal::{JournalEvent, fill_in_node_names};
+use crate::core::journal::{event, fill_in_node_names};
 use crate::core::problems::ProblemRegistry;
-use crate::drills::faults::FaultInjector;
-use crate::drills::running::DrillCoordinatorState;
+use crate::drill_state::DrillCoordinatorState;
+use crate::faults::FaultInjector;
 use crate::gateway::Gateway;
 use crate::lists::{HostNameHealth, ListEditor, ListFreshness};
 use crate::member_client;
@@ -258,10 +258,9 @@ impl Node {
         let unresponsive =
             self.core.update_delivery.unacked_workers_after_timeout(serial, WORKER_CALL_TIMEOUT).await;
         tracing::info!(revision = active_policy.policy.revision(), silent = ?unresponsive, "policy activated");
-        self.core.journal.record(JournalEvent::policy_file_loaded(
-            active_policy.policy.revision(),
-            &active_policy.loaded_from,
-        ));
+        self.core
+            .journal
+            .record(event::policy_file_loaded(active_policy.policy.revision(), &active_policy.loaded_from));
         for warning in &active_policy.warnings {
             tracing::warn!("{}", warning.render(None).trim_end());
         }

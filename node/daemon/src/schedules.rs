@@ -2,7 +2,7 @@
 //! edges of scheduled rules. None of this runs while the policy has no such rules.
 
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use crate::core::problems::ProblemRegistry;
 use crate::core::schedule_clock::{EDGE_CHECK_INTERVAL, since_boot_ms};
 use crate::member_client::{RemoteMember, other_members};
@@ -11,6 +11,7 @@ use crate::replication::NodeReplicationState;
 use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
+use tidegate_api::EventInfo;
 use tidegate_api::{AgreedTimeRequest, WallClockQuery, WallClockReport, request};
 use tidegate_health::condition::Condition;
 use tidegate_rules::{Policy, PolicyFile};
@@ -253,7 +254,7 @@ struct EdgeDetector {
 
 impl EdgeDetector {
     /// Returns the events for the rules that have switched since the previous call.
-    fn advance(&mut self, policy: &Policy, file: &PolicyFile, now: i64) -> Vec<JournalEvent> {
+    fn advance(&mut self, policy: &Policy, file: &PolicyFile, now: i64) -> Vec<EventInfo> {
         let current: Policy = policy.at_time(Some(now));
         let switched = self.last_known.as_ref().map(|it| current.switched_rules(it)).unwrap_or_default();
         let event = |is_active: bool| {
@@ -267,9 +268,9 @@ impl EdgeDetector {
                 .filter(|due| *due <= now)
                 .map(|due| format!("rules {} {first} {} {due}", policy.revision(), rules.len()));
             let text: String = describe_edge(policy, &rules, is_active);
-            Some(JournalEvent::RulesSwitched { text, is_active, dedup_key })
+            Some(event::rules_switched(text, is_active, dedup_key))
         };
-        let events: Vec<JournalEvent> = [false, true].into_iter().filter_map(event).collect();
+        let events: Vec<EventInfo> = [false, true].into_iter().filter_map(event).collect();
         (self.last_known, self.latest_unix_s) = (Some(current), self.latest_unix_s.max(now));
         events
     }
@@ -325,7 +326,7 @@ mod tests {
 
     #[test]
     fn edges_do_not_displace_other_events() {
-        let mut events = vec![EventInfo::from(JournalEvent::NodeDown { node: 2 })];
+        let mut events = vec![event::node_down(2)];
         events.extend(events_at((0..10).flat_map(|day| [0, 60].map(|it| day * 86_400 + it))));
         keep_newest_events(&mut events, 4);
         assert_eq!(events.iter().filter(|it| it.event_type.starts_with("rules_")).count(), 3);

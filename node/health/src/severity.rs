@@ -1,7 +1,8 @@
 //! How much a condition matters to an operator.
 
 /// Ordered from most to least severe.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Severity {
     /// Traffic is being lost, or may bypass the policy.
     Critical,
@@ -11,16 +12,4 @@ pub enum Severity {
     Note,
     /// `status` omits the condition, because it is normal or another condition describes it better.
     Hidden,
-}
-
-impl Severity {
-    /// Returns the name used in JSON and metrics.
-    pub fn name(self) -> &'static str {
-        match self {
-            Severity::Critical => "critical",
-            Severity::Warning => "warning",
-            Severity::Note => "note",
-            Severity::Hidden => "hidden",
-        }
-    }
 }

@@ -10,7 +10,11 @@ use tidegate_snapshots::manual::{check_page, table};
 fn row(code: &str, severity: Severity, meaning: Option<&str>, remedy: &str) -> [String; 3] {
     let meaning = meaning.unwrap_or_else(|| panic!("{code} needs a doc comment"));
     let (initial, rest) = remedy.split_at(1);
-    [format!("`{code}`"), severity.name().to_owned(), format!("{meaning} {}{rest}.", initial.to_uppercase())]
+    [
+        format!("`{code}`"),
+        severity.into_str().to_owned(),
+        format!("{meaning} {}{rest}.", initial.to_uppercase()),
+    ]
 }
 
 #[test]

@@ -273,11 +273,8 @@ mod tests {
 
     #[test]
     fn a_day_with_ten_percent_loss_each_way_causes_no_failure() {
-        let (mut monitor, mut random) = (UplinkMonitor::new(Up), 95_u64);
-        let states = run(&mut monitor, 86_400, || {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (random >> 33) % 100 >= 19
-        });
+        let (mut monitor, mut random) = (UplinkMonitor::new(Up), tidegate_test_support::SeededRng::new(95));
+        let states = run(&mut monitor, 86_400, || !random.chance_percent(19.0));
         assert!(states.iter().all(|it| !it.is_down()));
         assert!((5..40).contains(&monitor.loss_percent(u64::MAX).unwrap()));
     }

@@ -5,38 +5,21 @@ use super::longest_span::LongestSpanTracker;
 use std::time::Duration;
 use tidegate_api::ProbeFlow;
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum Protocol {
     Tcp,
     Udp,
 }
 
-impl Protocol {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-        }
-    }
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(crate) enum FlowState {
     Running,
     /// No replies are arriving.
     Silent,
     /// The TCP connection has failed and is being reopened.
     Broken,
-}
-
-impl FlowState {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            FlowState::Running => "running",
-            FlowState::Silent => "silent",
-            FlowState::Broken => "broken",
-        }
-    }
 }
 
 /// The statistics of one flow. All times are relative to the start of the probe.
@@ -218,8 +201,8 @@ impl FlowStats {
     pub(crate) fn report(&self, now: Duration, since: Duration) -> ProbeFlow {
         ProbeFlow {
             protocol_and_endpoints: self.name.clone(),
-            protocol: self.protocol.name().to_owned(),
-            state: self.state(now).name().to_owned(),
+            protocol: self.protocol.into_str().to_owned(),
+            state: self.state(now).into_str().to_owned(),
             sent: self.sent_chunks,
             received: self.received_replies,
             lost: self.datagram_tracker.lost_datagrams,

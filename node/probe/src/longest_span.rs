@@ -67,12 +67,11 @@ mod tests {
     /// missed.
     #[test]
     fn results_match_exhaustive_search() {
-        // Generate spans with a simple LCG, and compare the results with a search of all spans.
-        let (mut seed, mut now, mut all_spans, mut tracker) =
-            (1u64, 0, Vec::new(), LongestSpanTracker::default());
+        // Generate spans, and compare the results with a search of all spans.
+        let (mut rng, mut now, mut all_spans, mut tracker) =
+            (tidegate_test_support::SeededRng::new(1), 0, Vec::new(), LongestSpanTracker::default());
         for _ in 0..2_000 {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let duration = 1 + (seed >> 33) % 500;
+            let duration = rng.range(1, 501);
             now += duration;
             all_spans.push((now, duration));
             tracker.add(ms(now), ms(duration));

@@ -3,6 +3,7 @@
 use super::flow::{FlowState, FlowStats};
 use super::stats::ProbeStats;
 use std::time::Duration;
+use tidegate_api::value_text::format_duration_ms;
 
 /// The flow states at the last poll, used to detect changes.
 #[derive(Debug, Default)]
@@ -120,10 +121,7 @@ fn format_gap_range(group: &AffectedFlows<'_>) -> String {
 }
 
 fn format_duration(duration: Duration) -> String {
-    match duration.as_millis() {
-        ms @ 0..1_000 => format!("{ms} ms"),
-        _ => format!("{:.1} s", duration.as_secs_f64()),
-    }
+    format_duration_ms(duration.as_millis() as f64)
 }
 
 /// Returns a remark if this process stalled for at least half of the flows' longest gap between replies,

@@ -189,7 +189,7 @@ impl VpnTunnelRegistry {
 
     /// Returns the drop counts by reason.
     pub fn drop_counts_by_reason(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        TunnelDropReason::ALL.into_iter().map(|reason| (reason.name(), self.drop_counts.get(reason)))
+        TunnelDropReason::ALL.into_iter().map(|reason| (reason.into_str(), self.drop_counts.get(reason)))
     }
 
     /// Returns the packets and bytes from clients and to clients, including WireGuard.

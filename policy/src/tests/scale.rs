@@ -11,52 +11,41 @@ use proptest::sample::Index;
 use std::fmt::Write as _;
 use tidegate_rules::addr::{Addr, Tuple};
 use tidegate_rules::{AddressRef, FlowPrefixPositions, PolicyFile, Rule};
+use tidegate_test_support::SeededRng;
 
-/// A seeded pseudorandom number generator (SplitMix64).
-struct SplitMix64(u64);
+fn random_prefix(rng: &mut SeededRng) -> String {
+    // Use few distinct values for the high bits, so that prefixes nest deeply.
+    let value: u32 = rng.below(4) << 24 | rng.below(1 << 12) << 8 | rng.below(256);
+    let text = if rng.below(4) == 0 {
+        format!("2001:db8:{:x}:{:x}::/{}", value >> 16, value & 0xffff, 36 + rng.below(93))
+    } else {
+        format!("{}/{}", std::net::Ipv4Addr::from(10 << 24 | value), 6 + rng.below(27))
+    };
+    text.parse::<IpNet>().unwrap().trunc().to_string()
+}
 
-impl SplitMix64 {
-    fn next_below(&mut self, end: u32) -> u32 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((mixed >> 33) % u64::from(end)) as u32
-    }
-
-    fn random_prefix(&mut self) -> String {
-        // Use few distinct values for the high bits, so that prefixes nest deeply.
-        let value = self.next_below(4) << 24 | self.next_below(1 << 12) << 8 | self.next_below(256);
-        let text = if self.next_below(4) == 0 {
-            format!("2001:db8:{:x}:{:x}::/{}", value >> 16, value & 0xffff, 36 + self.next_below(93))
-        } else {
-            format!("{}/{}", std::net::Ipv4Addr::from(10 << 24 | value), 6 + self.next_below(27))
-        };
-        text.parse::<IpNet>().unwrap().trunc().to_string()
-    }
-
-    /// Returns a rule's source or destination, which is `any` with probability `any_quarters` / 4.
-    fn random_side(&mut self, any_quarters: u32) -> String {
-        match self.next_below(8) {
-            n if n < any_quarters * 2 => "any".into(),
-            n if n % 2 == 0 => format!("set-{}", self.next_below(20)),
-            _ => self.random_prefix(),
-        }
+/// Returns a rule's source or destination, which is `any` with probability `any_quarters` / 4.
+fn random_side(rng: &mut SeededRng, any_quarters: u32) -> String {
+    match rng.below(8) {
+        n if n < any_quarters * 2 => "any".into(),
+        n if n % 2 == 0 => format!("set-{}", rng.below(20)),
+        _ => random_prefix(rng),
     }
 }
 
 /// Generates a policy. `any_quarters` gives the probability, in quarters, that a rule's source, destination and
 /// application are `any`.
 fn generate_policy(rule_count: u32, any_quarters: [u32; 3], seed: u64) -> String {
-    let mut rng = SplitMix64(seed);
+    let mut rng = SeededRng::new(seed);
     let mut text: String =
         ["a", "b", "c"].map(|z| format!("[[zone]]\nname = {z:?}\nservices = ['any']\n")).concat();
     for set in 0..20 {
-        let list: Vec<_> = (0..40).map(|_| rng.random_prefix()).collect();
+        let list: Vec<_> = (0..40).map(|_| random_prefix(&mut rng)).collect();
         let _ = writeln!(text, "[[address_set]]\nname = \"set-{set}\"\nprefixes = {list:?}");
     }
     for app in 0..40 {
-        let (first, protocol) = (rng.next_below(2000), if app % 2 == 0 { "tcp" } else { "udp" });
-        let last = first + rng.next_below(3) * rng.next_below(900);
+        let (first, protocol) = (rng.below(2000), if app % 2 == 0 { "tcp" } else { "udp" });
+        let last = first + rng.below(3) * rng.below(900);
         let _ = writeln!(
             text,
             "[[application]]\nname = \"app-{app}\"\n[[application.term]]\nprotocol = \"{protocol}\"\n\
@@ -64,37 +53,30 @@ fn generate_policy(rule_count: u32, any_quarters: [u32; 3], seed: u64) -> String
         );
     }
     for n in 0..rule_count {
-        let zone = |rng: &mut SplitMix64| ["a", "b", "c", "any"][rng.next_below(4) as usize];
+        let zone = |rng: &mut SeededRng| ["a", "b", "c", "any"][rng.below(4) as usize];
         let (from, to) = (zone(&mut rng), zone(&mut rng));
-        let (source, destination) = (rng.random_side(any_quarters[0]), rng.random_side(any_quarters[1]));
-        let app = if rng.next_below(4) < any_quarters[2] {
-            "any".into()
-        } else {
-            format!("app-{}", rng.next_below(40))
-        };
+        let (source, destination) =
+            (random_side(&mut rng, any_quarters[0]), random_side(&mut rng, any_quarters[1]));
+        let app =
+            if rng.below(4) < any_quarters[2] { "any".into() } else { format!("app-{}", rng.below(40)) };
         let _ = writeln!(
             text,
             "[[rule]]\nname = \"r{n}\"\nfrom = {from:?}\nto = {to:?}\nsource = {source:?}\n\
              destination = {destination:?}\napplication = {app:?}\naction = \"permit\"\nenabled = {}",
-            rng.next_below(50) > 0
+            rng.below(50) > 0
         );
     }
     text
 }
 
 /// Returns the first or last address of one of the prefixes in `side`, or an address just outside it.
-fn boundary_address(file: &PolicyFile, side: &[AddressRef], rng: &mut SplitMix64) -> Addr {
+fn boundary_address(file: &PolicyFile, side: &[AddressRef], rng: &mut SeededRng) -> Addr {
     let prefixes = file.address_prefixes(&side[0]).unwrap_or_default();
-    let Some(prefix) = prefixes.get(rng.next_below(prefixes.len().max(1) as u32) as usize) else {
-        return Addr::from(std::net::IpAddr::from([
-            10,
-            rng.next_below(4) as u8,
-            rng.next_below(16) as u8,
-            7,
-        ]));
+    let Some(prefix) = prefixes.get(rng.below(prefixes.len().max(1) as u32) as usize) else {
+        return Addr::from(std::net::IpAddr::from([10, rng.below(4) as u8, rng.below(16) as u8, 7]));
     };
     let (first, last): (Addr, Addr) = (prefix.network().into(), prefix.broadcast().into());
-    let address = match rng.next_below(6) {
+    let address = match rng.below(6) {
         0 => first.0.wrapping_sub(1),
         1 => last.0.wrapping_add(1),
         n if n % 2 == 0 => first.0,
@@ -104,10 +86,10 @@ fn boundary_address(file: &PolicyFile, side: &[AddressRef], rng: &mut SplitMix64
 }
 
 /// Returns a flow on the boundaries of `rule`. The flow usually matches the rule.
-fn boundary_flow(file: &PolicyFile, rule: &Rule, rng: &mut SplitMix64) -> Tuple {
+fn boundary_flow(file: &PolicyFile, rule: &Rule, rng: &mut SeededRng) -> Tuple {
     let term = file.application_terms(rule.application[0]).and_then(|terms| terms.first().copied());
-    let (protocol, port) = match (term, rng.next_below(5)) {
-        (None, _) => ([6, 17, 47][rng.next_below(3) as usize], rng.next_below(3000) as u16),
+    let (protocol, port) = match (term, rng.below(5)) {
+        (None, _) => ([6, 17, 47][rng.below(3) as usize], rng.below(3000) as u16),
         (Some(t), 0) => (t.protocol, t.destination_ports.last.wrapping_add(1)),
         (Some(t), n) => {
             (t.protocol, if n % 2 == 0 { t.destination_ports.first } else { t.destination_ports.last })
@@ -122,7 +104,7 @@ fn boundary_flow(file: &PolicyFile, rule: &Rule, rng: &mut SplitMix64) -> Tuple 
 fn assert_matches_linear_search(text: &str, rule_indexes: &[Index], seed: u64) -> Result<(), TestCaseError> {
     let fixture = Fixture::new(text);
     let file = check(text, "p").parsed_policy.unwrap();
-    let mut rng = SplitMix64(seed);
+    let mut rng = SeededRng::new(seed);
     // No packet mixes address families. About half of the flows pass this filter.
     let flows: Vec<Tuple> = rule_indexes
         .iter()

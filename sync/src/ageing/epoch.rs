@@ -69,26 +69,17 @@ pub struct AgeingInputs<'a> {
 }
 
 /// The source of the current ageing decision.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum AgeingDecisionSource {
     /// The cluster decided through a Raft commit.
     #[default]
     Cluster,
     /// This node chose the ageing mode from the occupancy of its own table and those of its reachable peers.
+    #[strum(serialize = "heard_tables")]
     ReachableTables,
     /// This node chose the ageing mode from the occupancy of its own session table alone.
     OwnTable,
-}
-
-impl AgeingDecisionSource {
-    /// Returns the name used in JSON output.
-    pub fn name(self) -> &'static str {
-        match self {
-            AgeingDecisionSource::Cluster => "cluster",
-            AgeingDecisionSource::ReachableTables => "heard_tables",
-            AgeingDecisionSource::OwnTable => "own_table",
-        }
-    }
 }
 
 /// A switch of the ageing mode, to be proposed to the cluster.

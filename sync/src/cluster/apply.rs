@@ -320,7 +320,7 @@ impl ClusterState {
         };
         match command {
             Command::CreateToken { token, role, .. } => {
-                format!("create join token {token} for a {}", role.name())
+                format!("create join token {token} for a {}", role.into_str())
             }
             Command::RevokeToken { token } => format!("revoke join token {token}"),
             Command::RedeemToken { token, name, .. } => format!("admit {name} by join token {token}"),

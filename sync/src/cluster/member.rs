@@ -5,22 +5,15 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
 /// The role of a cluster member.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum Role {
     /// A firewall node, which forwards traffic and can be a Raft voter.
     Node,
     /// A member that only votes. It has no dataplane and no CA key.
     Witness,
-}
-
-impl Role {
-    /// Returns `node` or `witness`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Role::Node => "node",
-            Role::Witness => "witness",
-        }
-    }
 }
 
 /// A node or witness that belongs to the cluster.

@@ -25,14 +25,17 @@ pub struct ActiveNodeClaim {
 }
 
 /// The reason for a change of a group's active node.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum ClaimReason {
     /// The group had no active node.
     #[default]
     Vacant,
     /// The previous active node became unreachable.
+    #[strum(serialize = "holder_down")]
     ActiveNodeDown,
     /// The previous active node had failed monitors or lost a route, and the new active node is healthier.
+    #[strum(serialize = "monitors")]
     MonitorsFailed,
     /// The new active node has a higher priority, and either preemption is enabled or the previous active
     /// node has priority 0.
@@ -44,32 +47,19 @@ pub enum ClaimReason {
     /// The previous active node was drained.
     Drained,
     /// The previous active node can no longer serve the group's addresses.
+    #[strum(serialize = "unable")]
     UnableToServe,
     /// The target of a handover did not take over, so the group returned to the previous active node.
+    #[strum(serialize = "returned")]
     HandoverFailed,
     /// An operator cleared the `manual` flag.
+    #[strum(serialize = "reset")]
     ManualCleared,
 }
 
 impl ClaimReason {
     /// All variants, indexed by their wire value in heartbeats.
     pub const ALL: [ClaimReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the name used in JSON and passed to the commands that run on a group change.
-    pub fn name(self) -> &'static str {
-        match self {
-            ClaimReason::Vacant => "vacant",
-            ClaimReason::ActiveNodeDown => "holder_down",
-            ClaimReason::MonitorsFailed => "monitors",
-            ClaimReason::Priority => "priority",
-            ClaimReason::Operator => "operator",
-            ClaimReason::Forced => "forced",
-            ClaimReason::Drained => "drained",
-            ClaimReason::UnableToServe => "unable",
-            ClaimReason::HandoverFailed => "returned",
-            ClaimReason::ManualCleared => "reset",
-        }
-    }
 }
 
 impl ActiveNodeClaim {

@@ -202,25 +202,16 @@ pub struct GroupEvent {
 }
 
 /// The reason that a node starts or stops answering for a group while the claim is unchanged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum LocalChangeReason {
     /// The process was paused.
     Paused,
     /// Too few peers are reachable, or none, and the probes do not allow this node to stay active.
+    #[strum(serialize = "unheard")]
     Isolated,
     /// The node is answering again after a pause or a loss of connectivity.
     Resumed,
-}
-
-impl LocalChangeReason {
-    /// Returns the name used in JSON.
-    pub fn name(self) -> &'static str {
-        match self {
-            LocalChangeReason::Paused => "paused",
-            LocalChangeReason::Isolated => "unheard",
-            LocalChangeReason::Resumed => "resumed",
-        }
-    }
 }
 
 /// The current state of a redundancy group on this node.

@@ -6,7 +6,8 @@ use crate::cluster::NodeId;
 use raft::{ProgressState, StateRole};
 
 /// A member's current role in Raft.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum RaftRole {
     /// Orders the log entries.
     Leader,
@@ -18,20 +19,8 @@ pub enum RaftRole {
     Learner,
     /// Is not in the Raft configuration: it has no state yet, was removed, or has not yet received the entry
     /// that admits it.
+    #[strum(serialize = "outsider")]
     NonMember,
-}
-
-impl RaftRole {
-    /// Returns the lowercase name of the role.
-    pub fn name(self) -> &'static str {
-        match self {
-            RaftRole::Leader => "leader",
-            RaftRole::Follower => "follower",
-            RaftRole::Candidate => "candidate",
-            RaftRole::Learner => "learner",
-            RaftRole::NonMember => "outsider",
-        }
-    }
 }
 
 /// A peer's replication progress, as tracked by the leader.

@@ -61,7 +61,8 @@ impl DetectorConfig {
 }
 
 /// A peer's state, derived only from its own heartbeats.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum PeerHeartbeatState {
     /// No heartbeat has arrived from this incarnation yet.
     Unknown,

@@ -32,27 +32,47 @@ pub const MAX_IDLE_QUERIES_PER_REQUEST: usize = 256;
 /// The reason for a resync. Each variant states which side detects the need: the sender of the sessions, or
 /// their receiver.
 #[derive(
-    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, serde::Serialize, VariantArray,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Debug,
+    Encode,
+    Decode,
+    serde::Serialize,
+    VariantArray,
+    strum::IntoStaticStr,
 )]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum ResyncReason {
     /// Sender: this is the first link to the peer's incarnation, or the link was down for too long.
     Joined,
     /// Sender: the peer fell so far behind that the change log overwrote entries before they were sent.
+    #[strum(serialize = "fell_out")]
     LogOverrun,
     /// Sender: the link broke during a resync.
+    #[strum(serialize = "interrupted")]
     PreviousResyncInterrupted,
     /// Receiver: the two nodes disagreed on which nodes are in sync, so stale sessions could not be removed.
+    #[strum(serialize = "views_differed")]
     InSyncViewsDiffered,
     /// Receiver: new sessions that this peer relayed were rejected, because the node that created them was
     /// alive and should have sent them itself. That node has since died. Also used if a node failed before
     /// it had completed its resync, and this peer has inherited some of its sessions.
+    #[strum(serialize = "origin_died")]
     SessionOriginNodeDied,
     /// Receiver: the table had no capacity for some of the peer's sessions, and now has capacity again.
+    #[strum(serialize = "room_returned")]
     CapacityRestored,
     /// Receiver: the node stalled and was declared dead in the meantime.
+    #[strum(serialize = "paused")]
     Stalled,
     /// Receiver: the node was on the minority side of a partition.
+    #[strum(serialize = "cut_off")]
     Partitioned,
     /// An operator ran `sync resync`.
     Operator,
@@ -68,21 +88,6 @@ impl ResyncReason {
         match self {
             InSyncViewsDiffered | SessionOriginNodeDied | CapacityRestored | Stalled | Partitioned => true,
             Joined | LogOverrun | PreviousResyncInterrupted | Operator => false,
-        }
-    }
-
-    /// Returns the stable name used in status output.
-    pub fn name(self) -> &'static str {
-        match self {
-            ResyncReason::Joined => "joined",
-            ResyncReason::LogOverrun => "fell_out",
-            ResyncReason::PreviousResyncInterrupted => "interrupted",
-            ResyncReason::InSyncViewsDiffered => "views_differed",
-            ResyncReason::SessionOriginNodeDied => "origin_died",
-            ResyncReason::CapacityRestored => "room_returned",
-            ResyncReason::Stalled => "paused",
-            ResyncReason::Partitioned => "cut_off",
-            ResyncReason::Operator => "operator",
         }
     }
 }

@@ -262,16 +262,16 @@ fn snapshot_of_replication_messages() {
     snapshot.add_bytes("reply table has capacity", &ReceiverFeedback::CapacityRestored.to_frame());
     for reason in ResyncReason::ALL {
         snapshot.add_bytes(
-            format!("reply resync {}", reason.name()),
+            format!("reply resync {}", reason.into_str()),
             &ReceiverFeedback::ResyncRequest { reason }.to_frame(),
         );
     }
     EndReason::ALL
         .into_iter()
-        .for_each(|it| snapshot.add("deletion reasons", format!("{}={}", it.name(), it as u8)));
+        .for_each(|it| snapshot.add("deletion reasons", format!("{}={}", it.into_str(), it as u8)));
     ClaimReason::ALL
         .into_iter()
-        .for_each(|it| snapshot.add("failover causes", format!("{}={}", it.name(), it as u8)));
+        .for_each(|it| snapshot.add("failover causes", format!("{}={}", it.into_str(), it as u8)));
     let track_flags = [
         track_flag::SYN,
         track_flag::SYN_ACKED,

@@ -9,6 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use tidegate_test_support::checksum::{fold_checksum, sum_words};
 
 use arrayvec::ArrayVec;
 use tidegate_dataplane::addr::{Addr, Mac};
@@ -359,8 +360,8 @@ impl EngineUnderTest {
         let counters = self.engine.shard_state.counters();
         for reason in EndReason::ALL {
             let n = counters.sessions_ended_by_reason[reason as usize] - self.ended_baseline[reason as usize];
-            let expected = model.end_counts.get(reason.name()).copied().unwrap_or(0);
-            assert_eq!(n, expected, "model: ends differ: {}", reason.name());
+            let expected = model.end_counts.get(reason.into_str()).copied().unwrap_or(0);
+            assert_eq!(n, expected, "model: ends differ: {}", reason.into_str());
         }
         let counter_deltas = (
             counters.tcp_ignored_segments - self.ignored_baseline,
@@ -392,7 +393,7 @@ impl EngineUnderTest {
 /// if the names match.
 fn to_listed_session(view: &SessionSnapshot, state: &'static str) -> super::model::ListedSession {
     super::model::ListedSession {
-        state: if view.state.name() == state { state } else { view.state.name() },
+        state: if view.state.into_str() == state { state } else { view.state.into_str() },
         timeout_ms: view.idle_timeout.and_then(|t| t.timeout_ms).unwrap_or(u64::MAX),
         remaining_ms: view.remaining_ms.unwrap_or(u64::MAX),
     }
@@ -456,17 +457,6 @@ fn port_mac(port: PortId) -> Mac {
     Mac([2, 0, 0, 0, 0, port.0])
 }
 
-fn sum16(bytes: &[u8]) -> u32 {
-    bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
-}
-
-fn fold_checksum(mut sum: u32) -> [u8; 2] {
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    (!(sum as u16)).to_be_bytes()
-}
-
 fn build_frame(segment: &ModelSegment) -> Vec<u8> {
     let (port, src, dst, ports) = if segment.from_client {
         (PORTS[0], CLIENT_ADDR, SERVER_ADDR, [4000u16, 80])
@@ -483,13 +473,13 @@ fn build_frame(segment: &ModelSegment) -> Vec<u8> {
     l4.extend(segment.window_scale.iter().flat_map(|n| [1, 3, 3, *n]));
     l4.resize(l4.len() + segment.payload_len as usize, 0);
     let addresses = [src, dst].concat();
-    let l4_sum = fold_checksum(sum16(&l4) + sum16(&addresses) + 6 + l4.len() as u32);
+    let l4_sum = fold_checksum(sum_words(&l4) + sum_words(&addresses) + 6 + l4.len() as u32).to_be_bytes();
     l4[16..18].copy_from_slice(&l4_sum);
     let mut ip = vec![0x45, 0];
     ip.extend((20 + l4.len() as u16).to_be_bytes());
     ip.extend([0, 0, 0x40, 0, 64, 6, 0, 0]);
     ip.extend(addresses);
-    let ip_sum = fold_checksum(sum16(&ip));
+    let ip_sum = fold_checksum(sum_words(&ip)).to_be_bytes();
     ip[10..12].copy_from_slice(&ip_sum);
     [&port_mac(port).0[..], &[2, 0, 0, 0, 1, port.0], &[8, 0], &ip, &l4].concat()
 }

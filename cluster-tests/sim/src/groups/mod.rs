@@ -12,7 +12,6 @@ mod tests;
 
 pub use counts::Counts as GroupCounts;
 
-use crate::rng::Rng;
 use crate::{FailedSeed, SeedRun, catch_panic};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_dataplane::group::GroupId;
@@ -26,6 +25,7 @@ use tidegate_sync::groups::{
 };
 use tidegate_sync::replication::failure_detector::{DetectorConfig, FailureDetector};
 use tidegate_sync::replication::heartbeat::Heartbeat;
+use tidegate_test_support::SeededRng;
 
 const GROUP: GroupId = GroupId(7);
 const WITNESS_ID: u16 = 9;
@@ -134,7 +134,7 @@ struct GroupWorld {
     witnesses: BTreeSet<u16>,
     members: BTreeSet<u16>,
     now: Now,
-    rng: Rng,
+    rng: SeededRng,
     /// Heartbeats in flight, ordered by arrival time.
     heartbeats_in_flight: BTreeMap<(u64, u64), (u16, Heartbeat)>,
     messages_sent: u64,
@@ -167,7 +167,7 @@ impl GroupWorld {
             witnesses,
             members,
             now: Now(0),
-            rng: Rng::new(seed),
+            rng: SeededRng::new(seed),
             heartbeats_in_flight: BTreeMap::new(),
             messages_sent: 0,
             heartbeat_cuts: BTreeSet::new(),

@@ -108,7 +108,8 @@ impl Disks {
         if disk.opened.take().is_none() && outcome.must_save {
             let mut writer = SessionFileWriter::new(node.local.incarnation, now / 1_000);
             for worker in &node.workers {
-                let (records, _) = worker.engine.shard_state.export_sessions(0, u32::MAX, |_| true, clock);
+                let (records, _) =
+                    worker.engine.shard_state.replica_reader().export_sessions(0, u32::MAX, |_| true, clock);
                 records.iter().for_each(|record| writer.add(record, &node.names));
             }
             disk.sessions = Some(writer.finish());

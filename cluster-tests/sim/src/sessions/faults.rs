@@ -140,7 +140,7 @@ impl SessionWorld {
     /// Partitions the network: either isolates the given node or splits the nodes into two random sets.
     pub(super) fn partition(&mut self, node_index: usize) {
         self.counts.partitions += 1;
-        let side_bits = self.rng.next();
+        let side_bits = self.rng.next_u64();
         let side =
             |p: usize| if side_bits & 1 == 0 { p == node_index } else { side_bits >> (p + 1) & 1 == 1 };
         let all = 0..self.machines.len();

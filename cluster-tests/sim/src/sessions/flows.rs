@@ -4,7 +4,7 @@ use super::frame::{FIN, FlowTuple, SYN, SimSegment, TCP, UDP};
 use super::plan::SessionSimPlan;
 use super::tcp_endpoint::{EndpointEvent, TcpEndpoint};
 use super::uplinks::{DESTINATION_NAT_NETWORKS, UplinkLayout};
-use crate::rng::Rng;
+use tidegate_test_support::SeededRng;
 
 /// An idle timeout that no run reaches, so that expiry cannot pass for convergence. In microseconds.
 const LONG_TIMEOUT_US: u64 = 1_800_000_000;
@@ -144,7 +144,7 @@ pub(super) struct SimFlow {
 }
 
 impl SimFlow {
-    pub(super) fn new(number: u32, kind: FlowKind, plan: &SessionSimPlan, rng: &mut Rng) -> Self {
+    pub(super) fn new(number: u32, kind: FlowKind, plan: &SessionSimPlan, rng: &mut SeededRng) -> Self {
         let uses_nat: bool = plan.uses_nat;
         let host = |net: u8| [10, net, (number >> 8) as u8, number as u8];
         // Use few ports, so that clients behind one NAT address compete for the same ones.
@@ -195,7 +195,7 @@ impl SimFlow {
     }
 
     /// Resets both TCP endpoints, with initial sequence numbers far beyond those of the previous connection.
-    fn open_connection(&mut self, rng: &mut Rng) {
+    fn open_connection(&mut self, rng: &mut SeededRng) {
         self.connection_number += 1;
         self.client_seen_by_server = None;
         self.steps_taken = 0;
@@ -206,7 +206,7 @@ impl SimFlow {
     }
 
     /// Reopens the flow with the same ports. Call this only after the connection has closed.
-    pub(super) fn reopen(&mut self, rng: &mut Rng) {
+    pub(super) fn reopen(&mut self, rng: &mut SeededRng) {
         self.open_connection(rng);
     }
 
@@ -262,7 +262,7 @@ impl SimFlow {
 
     /// Advances the flow by one step and returns the packets to send. Does nothing while a segment is
     /// unacknowledged or after the flow has ended.
-    pub(super) fn next_packets(&mut self, rng: &mut Rng) -> Vec<SentPacket> {
+    pub(super) fn next_packets(&mut self, rng: &mut SeededRng) -> Vec<SentPacket> {
         if self.is_finished || self.has_unacked_segment() {
             return Vec::new();
         }
@@ -314,7 +314,7 @@ impl SimFlow {
     }
 
     /// Returns the delay before the next step, in microseconds.
-    pub(super) fn step_delay_us(&self, rng: &mut Rng) -> u64 {
+    pub(super) fn step_delay_us(&self, rng: &mut SeededRng) -> u64 {
         match self.kind {
             FlowKind::TcpTrickle | FlowKind::UdpTrickle | FlowKind::UdpSometimesDenied => {
                 self.kind.guaranteed_timeout_us() * 8 / 10

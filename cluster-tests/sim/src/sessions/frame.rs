@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::route::PortId;
+use tidegate_test_support::checksum::{fold_checksum, sum_words};
 
 /// The interface of each node that faces the clients. `SERVER_SIDE` faces the servers.
 pub(super) const CLIENT_SIDE: PortId = PortId(0);
@@ -72,17 +73,6 @@ impl SimSegment {
     }
 }
 
-fn sum16(bytes: &[u8]) -> u32 {
-    bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
-}
-
-fn fold_checksum(mut sum: u32) -> [u8; 2] {
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    (!(sum as u16)).to_be_bytes()
-}
-
 /// Returns true for a client that uses NAT64. Between it and the nodes, its flows are IPv6: each address of a
 /// [`FlowTuple`] follows a prefix.
 pub(super) fn is_ipv6_client(address: [u8; 4]) -> bool {
@@ -130,7 +120,7 @@ pub(super) fn build_with_text(
         out.extend([0, 0, 0x40, 0, INITIAL_TTL, tuple.protocol, 0, 0]);
         out.extend(from.0);
         out.extend(to.0);
-        let sum = fold_checksum(sum16(&out[14..34]));
+        let sum = fold_checksum(sum_words(&out[14..34])).to_be_bytes();
         out[24..26].copy_from_slice(&sum);
         26
     };
@@ -150,7 +140,9 @@ pub(super) fn build_with_text(
     out.extend((flow_index as u16).to_be_bytes());
     out.extend(text.bytes());
     out.resize(l4_offset + usize::from(l4_len), 0x5a);
-    let sum = fold_checksum(sum16(&out[addresses_offset..]) + u32::from(tuple.protocol) + u32::from(l4_len));
+    let sum =
+        fold_checksum(sum_words(&out[addresses_offset..]) + u32::from(tuple.protocol) + u32::from(l4_len))
+            .to_be_bytes();
     out[checksum_offset..checksum_offset + 2].copy_from_slice(&sum);
     out
 }

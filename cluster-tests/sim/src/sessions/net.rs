@@ -3,8 +3,8 @@
 
 use super::counts::Counts;
 use crate::net::SimPaths;
-use crate::rng::Rng;
 use std::collections::BTreeMap;
+use tidegate_test_support::SeededRng;
 
 /// The flow control window of a stream, in bytes.
 const STREAM_WINDOW_BYTES: usize = 64 * 1024;
@@ -76,7 +76,7 @@ impl SimNetwork {
         &self,
         from: usize,
         to: usize,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
         counts: &mut Counts,
     ) -> Vec<(u64, bool)> {
         let copies = self.paths.delivery_count(from, to, rng);
@@ -121,7 +121,7 @@ impl SimNetwork {
         stream: u16,
         bytes: Vec<u8>,
         now: u64,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
     ) -> Option<StreamArrival> {
         let lost = rng.chance_per_mille(self.paths.impairments.loss);
         // Model a loss as a retransmission delay, which also blocks later messages.
@@ -177,7 +177,7 @@ impl SimNetwork {
 
     /// Updates the links after the set of cut paths has changed. Returns arrivals for held messages whose
     /// path is open again.
-    fn on_paths_changed(&mut self, now: u64, rng: &mut Rng) -> Vec<StreamArrival> {
+    fn on_paths_changed(&mut self, now: u64, rng: &mut SeededRng) -> Vec<StreamArrival> {
         let paths = &self.paths;
         let mut arrivals = Vec::new();
         for (id, link) in &mut self.links {
@@ -210,7 +210,7 @@ impl SimNetwork {
         arrivals
     }
 
-    pub(super) fn heal(&mut self, now: u64, rng: &mut Rng) -> Vec<StreamArrival> {
+    pub(super) fn heal(&mut self, now: u64, rng: &mut SeededRng) -> Vec<StreamArrival> {
         self.paths.heal();
         self.on_paths_changed(now, rng)
     }
@@ -220,7 +220,7 @@ impl SimNetwork {
         &mut self,
         paths: impl IntoIterator<Item = (usize, usize)>,
         now: u64,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
     ) -> Vec<StreamArrival> {
         self.paths.cut_paths = paths.into_iter().collect();
         self.on_paths_changed(now, rng)

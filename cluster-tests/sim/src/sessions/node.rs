@@ -3,7 +3,6 @@
 use super::peer_links::{PeerLinks, ShardQueues, WorkerRings};
 use super::plan::SessionSimPlan;
 use super::policies;
-use crate::rng::{Rng, mix};
 use arrayvec::ArrayVec;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,10 +18,12 @@ use tidegate_dataplane::nat::index::ReplyIndex;
 use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_dataplane::route::RouteSnapshot;
 use tidegate_dataplane::session::owner::NodeIncarnation;
+use tidegate_dataplane::splitmix::finalize as mix;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::{
     PeerReplicationStatus, ShardMessage, ShardReplicator, ShardReplicatorConfig,
 };
+use tidegate_test_support::SeededRng;
 
 /// The capacity of a worker's receive ring, in frames.
 const RX_RING_FRAMES: usize = 512;
@@ -84,11 +85,11 @@ impl SessionSimNode {
         local: NodeIncarnation,
         now: u64,
         plan: &SessionSimPlan,
-        rng: &mut Rng,
+        rng: &mut SeededRng,
     ) -> Result<Self, String> {
         let mut names = NameRegistry::default();
         let shard_count = plan.workers(local.node);
-        let hash_key = [rng.next(), rng.next()];
+        let hash_key = [rng.next_u64(), rng.next_u64()];
         let clock_rate = 1_000_000 + rng.range(0, 2_000) - 1_000;
         policies::compile(0, false, plan, &mut names)?;
         let peer_links = PeerLinks::new(
@@ -205,7 +206,7 @@ impl SessionSimNode {
     }
 
     /// Queues a frame for a random worker. Returns false if that worker's ring is full.
-    pub(super) fn receive(&mut self, frame: FrameBuffer, rng: &mut Rng) -> bool {
+    pub(super) fn receive(&mut self, frame: FrameBuffer, rng: &mut SeededRng) -> bool {
         let worker = rng.range(0, self.workers.len() as u64) as usize;
         match self.workers.get_mut(worker) {
             Some(worker) if worker.rx_ring.len() < RX_RING_FRAMES => {

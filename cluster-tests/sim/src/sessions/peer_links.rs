@@ -2,13 +2,13 @@
 //! queues replace the daemon's threads and rings.
 
 use super::plan::SessionSimPlan;
-use crate::rng::mix;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use tidegate_dataplane::addr::Tuple;
 use tidegate_dataplane::engine::{PeerIndex, shard_for_flow_hash};
 use tidegate_dataplane::names::NameRegistry;
 use tidegate_dataplane::session::owner::NodeIncarnation;
+use tidegate_dataplane::splitmix::finalize as mix;
 use tidegate_dataplane::table::TupleHasher;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::coordinator::{
@@ -279,7 +279,7 @@ impl PeerLinks {
             tidegate_sync::replication::RejectReason::ALL.iter().zip(decoded.rejected_by_reason)
         {
             if count > 0 {
-                *rejected_records.entry(reason.name()).or_default() += count;
+                *rejected_records.entry(reason.into_str()).or_default() += count;
             }
         }
         if decoded.has_new_names {

@@ -295,7 +295,7 @@ impl SessionWorld {
                 return Err(SessionViolation::from(message));
             }
             let pending = status.peers.iter().map(|p| p.pending_bytes).max().unwrap_or(0);
-            let tombstones = worker.engine.shard_state.local_and_received_tombstone_counts();
+            let tombstones = worker.engine.shard_state.replica_reader().local_and_received_tombstone_counts();
             let max_tombstones = self.plan.tombstone_capacity.max(tombstones.0.min(1));
             let checks = [
                 (

@@ -2,10 +2,10 @@
 
 use super::uplinks::{UplinkLayout, UplinkPlan};
 use crate::net::Impairments;
-use crate::rng::Rng;
 use tidegate_dataplane::nat::port_blocks::PortBlocks;
 use tidegate_sync::format::Format;
 use tidegate_sync::replication::failure_detector::DetectorConfig;
+use tidegate_test_support::SeededRng;
 
 /// The parameters of one run, derived from its seed.
 #[derive(Clone, Copy, Debug)]
@@ -76,7 +76,7 @@ pub(super) enum LongFault {
 }
 
 impl SessionSimPlan {
-    pub(super) fn new(rng: &mut Rng) -> Self {
+    pub(super) fn new(rng: &mut SeededRng) -> Self {
         let nodes = [2, 2, 3, 3, 4][rng.range(0, 5) as usize];
         let has_small_table = rng.chance_per_mille(300);
         let mut capacity = [4_096; 4];
@@ -120,7 +120,7 @@ impl SessionSimPlan {
             starts_with_policy: true,
         };
         // Use a separate generator, so that these choices do not affect the rest of the seed's run.
-        let mut side_rng = Rng::new(rng.clone().next());
+        let mut side_rng = SeededRng::new(rng.clone().next_u64());
         plan.has_virtual_nat_address = side_rng.chance_per_mille(400) && plan.uses_nat;
         plan.closes_during_partition = side_rng.chance_per_mille(200);
         plan.uplinks = UplinkPlan::random(plan.uses_nat, plan.has_virtual_nat_address, &mut side_rng);

@@ -1,7 +1,8 @@
 //! Models the surrounding routers, which select the node that receives each packet.
 
 use super::flows::SimFlow;
-use crate::rng::{Rng, mix};
+use tidegate_dataplane::splitmix::finalize as mix;
+use tidegate_test_support::SeededRng;
 
 /// The distribution of traffic over the nodes. The values are node indices.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -18,18 +19,18 @@ pub(super) enum SimRouting {
 
 impl SimRouting {
     /// Returns a random routing over `nodes`, which must not be empty.
-    pub(super) fn random(nodes: &[usize], rng: &mut Rng) -> Self {
-        let pick_node = |rng: &mut Rng| rng.pick(nodes).copied().unwrap_or_default();
+    pub(super) fn random(nodes: &[usize], rng: &mut SeededRng) -> Self {
+        let pick_node = |rng: &mut SeededRng| rng.pick(nodes).copied().unwrap_or_default();
         match rng.range(0, 10) {
             0..3 => SimRouting::Single(pick_node(rng)),
             3..6 => SimRouting::Asymmetric(pick_node(rng), pick_node(rng)),
-            6..9 => SimRouting::Ecmp(nodes.to_vec(), rng.next()),
+            6..9 => SimRouting::Ecmp(nodes.to_vec(), rng.next_u64()),
             _ => SimRouting::Spray(nodes.to_vec()),
         }
     }
 
     /// Returns the index of the node that receives a packet. `from_client` means from the client to the server.
-    pub(super) fn select_node(&self, flow: &SimFlow, from_client: bool, rng: &mut Rng) -> usize {
+    pub(super) fn select_node(&self, flow: &SimFlow, from_client: bool, rng: &mut SeededRng) -> usize {
         let nth = |nodes: &[usize], n: u64| nodes.get(n as usize % nodes.len().max(1)).copied();
         match self {
             SimRouting::Single(node) => *node,
@@ -42,7 +43,7 @@ impl SimRouting {
                 let host = u64::from(u32::from_be_bytes(client.0));
                 nth(nodes, mix(key ^ ports ^ mix(host) ^ u64::from(from_client))).unwrap_or_default()
             }
-            SimRouting::Spray(nodes) => nth(nodes, rng.next()).unwrap_or_default(),
+            SimRouting::Spray(nodes) => nth(nodes, rng.next_u64()).unwrap_or_default(),
         }
     }
 }

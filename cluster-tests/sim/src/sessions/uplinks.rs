@@ -2,8 +2,8 @@
 //! each uplink.
 
 use super::frame::{CLIENT_SIDE, FlowTuple, SECOND_UPLINK, SERVER_SIDE};
-use crate::rng::Rng;
 use tidegate_dataplane::route::PortId;
+use tidegate_test_support::SeededRng;
 
 /// The source NAT address of each uplink. Only `UplinkLayout::ZonePerUplink` uses the second address.
 pub(super) const SOURCE_NAT_ADDRESSES: [[u8; 4]; 2] = [[10, 3, 0, 1], [10, 3, 1, 1]];
@@ -32,7 +32,7 @@ pub(super) struct UplinkPlan {
 
 impl UplinkPlan {
     /// Returns a random plan that suits the run's NAT settings, or `None` for a run with a single uplink.
-    pub(super) fn random(uses_nat: bool, has_virtual_nat_address: bool, rng: &mut Rng) -> Option<Self> {
+    pub(super) fn random(uses_nat: bool, has_virtual_nat_address: bool, rng: &mut SeededRng) -> Option<Self> {
         use UplinkLayout::{PortForwards, SharedZone, ZonePerUplink};
         let (per_mille, layouts): (u64, &[UplinkLayout]) = match (uses_nat, has_virtual_nat_address) {
             (false, _) => (120, &[SharedZone]),

@@ -10,10 +10,11 @@ use super::plan::SessionSimPlan;
 use super::routing::SimRouting;
 use super::uplink_oracle::UplinkOracle;
 use super::uplinks::RouteOutage;
-use crate::rng::{Rng, mix};
 use crate::time::Scheduler;
 use std::collections::BTreeMap;
 use tidegate_dataplane::engine::FrameBuffer;
+use tidegate_dataplane::splitmix::finalize as mix;
+use tidegate_test_support::SeededRng;
 
 /// A scheduled event. Nodes and flows are identified by index.
 #[derive(Debug)]
@@ -70,7 +71,7 @@ pub(super) struct SimMachine {
 
 /// The complete state of one session simulation run.
 pub(super) struct SessionWorld {
-    pub(super) rng: Rng,
+    pub(super) rng: SeededRng,
     pub(super) time: Scheduler<SessionSimEvent>,
     pub(super) machines: Vec<SimMachine>,
     pub(super) net: SimNetwork,
@@ -103,7 +104,7 @@ pub(super) struct SessionWorld {
 
 impl SessionWorld {
     pub(super) fn new(seed: u64, log_events: bool) -> Self {
-        let mut rng = Rng::new(mix(seed ^ 0x5e55_1045));
+        let mut rng = SeededRng::new(mix(seed ^ 0x5e55_1045));
         let plan = SessionSimPlan::new(&mut rng);
         let mut world = SessionWorld {
             rng,

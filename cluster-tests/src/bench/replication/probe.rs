@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
+use tidegate_test_support::checksum::checksum;
 
 use super::super::frames::{BenchFlows, FrameSink};
 use super::super::testbed::GENERATOR_CPU;
 use crate::LabError;
-use crate::policies::SeededRng;
 use crate::sys::{Netns, pin_to_cpu};
 use crate::traffic::PacketSocket;
+use tidegate_test_support::SeededRng;
 
 /// The payload prefix by which the sink recognizes probes (`bpf/bench.bpf.c`).
 const PROBE_MAGIC: [u8; 4] = *b"TGpr";
@@ -128,7 +129,7 @@ fn build_udp_packet(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) 
     ip.extend([0, 0, 0x40, 0, 64, 17, 0, 0]);
     ip.extend(from.0.octets());
     ip.extend(to.0.octets());
-    let sum = checksum(&[&ip]);
+    let sum = checksum(&ip);
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
     let mut udp = Vec::new();
     udp.extend(from.1.to_be_bytes());
@@ -138,22 +139,13 @@ fn build_udp_packet(from: (Ipv4Addr, u16), to: (Ipv4Addr, u16), payload: &[u8]) 
     udp.extend(payload);
     let pseudo_header = [&[0, 17][..], &udp_length.to_be_bytes()[..]].concat();
     // A checksum of zero is sent as all ones (RFC 768).
-    let sum = match checksum(&[&ip[12..20], &pseudo_header, &udp]) {
+    let sum = match checksum(&[&ip[12..20], &pseudo_header, &udp].concat()) {
         0 => 0xffff,
         sum => sum,
     };
     udp[6..8].copy_from_slice(&sum.to_be_bytes());
     ip.extend(udp);
     ip
-}
-
-/// Computes the Internet checksum. All pieces except the last must have an even length.
-fn checksum(pieces: &[&[u8]]) -> u16 {
-    let words = pieces.iter().flat_map(|piece| piece.chunks(2));
-    let sum: u32 =
-        words.map(|word| u32::from(word[0]) << 8 | u32::from(word.get(1).copied().unwrap_or(0))).sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    !((folded & 0xffff) + (folded >> 16)) as u16
 }
 
 /// Returns up to `count` distinct flow numbers below `total`, chosen pseudo-randomly from `seed`.
@@ -175,9 +167,9 @@ mod tests {
     fn udp_packet_has_valid_checksums() {
         let (from, to) = ((Ipv4Addr::new(10, 81, 2, 10), 5000), (Ipv4Addr::new(10, 82, 0, 3), 1031));
         let packet = build_udp_packet(from, to, b"TGprabcd");
-        assert_eq!(checksum(&[&packet[..20]]), 0);
+        assert_eq!(checksum(&packet[..20]), 0);
         let pseudo_header = [0, 17, 0, 16];
-        assert_eq!(checksum(&[&packet[12..20], &pseudo_header, &packet[20..]]), 0);
+        assert_eq!(checksum(&[&packet[12..20], &pseudo_header, &packet[20..]].concat()), 0);
     }
 
     #[test]

@@ -34,7 +34,7 @@ impl TakeoverCounters {
         for (kind, meaning) in HANDSHAKE_KINDS {
             counts.insert(meaning.into(), sum("tidegate_wireguard_handshakes_total", "kind", kind));
         }
-        for reason in TunnelDropReason::ALL.map(TunnelDropReason::name) {
+        for reason in TunnelDropReason::ALL.map(|it| it.into_str()) {
             let count: u64 = sum("tidegate_gateway_dropped_packets_total", "reason", reason);
             counts.insert(format!("gateway drop {reason}"), count);
         }

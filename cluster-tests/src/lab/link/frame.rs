@@ -1,6 +1,7 @@
 //! Minimal Ethernet frame parsing and corruption for the impairment switch.
 
-use super::rng::ImpairmentRng;
+use tidegate_test_support::SeededRng;
+use tidegate_test_support::checksum::fold_checksum;
 
 const ETHERTYPE_IPV4: [u8; 2] = [0x08, 0x00];
 const ETHERTYPE_IPV6: [u8; 2] = [0x86, 0xdd];
@@ -22,7 +23,7 @@ pub(super) fn unicast_destination_mac(frame: &[u8]) -> Option<[u8; 6]> {
 /// Flips one random bit after the IP header. For UDP, the bit is in the payload and the checksum is updated
 /// to match. For other protocols, the receiver's checksum detects the error. Returns false if the frame was
 /// left unchanged, for example because it is not IP.
-pub(super) fn corrupt(frame: &mut [u8], rng: &mut ImpairmentRng) -> bool {
+pub(super) fn corrupt(frame: &mut [u8], rng: &mut SeededRng) -> bool {
     let Some((at, is_udp)) = locate_transport(frame) else { return false };
     if is_udp {
         return frame.get_mut(at..).is_some_and(|udp| corrupt_udp(udp, rng));
@@ -30,7 +31,7 @@ pub(super) fn corrupt(frame: &mut [u8], rng: &mut ImpairmentRng) -> bool {
     match frame.len().saturating_sub(at) {
         0 => false,
         length => {
-            frame[at + rng.below(length)] ^= rng.random_bit_mask();
+            frame[at + rng.below(length)] ^= 1_u8 << rng.below(8);
             true
         }
     }
@@ -51,7 +52,7 @@ fn locate_transport(frame: &[u8]) -> Option<(usize, bool)> {
     }
 }
 
-fn corrupt_udp(udp: &mut [u8], rng: &mut ImpairmentRng) -> bool {
+fn corrupt_udp(udp: &mut [u8], rng: &mut SeededRng) -> bool {
     let Some(header) = udp.first_chunk::<UDP_HEADER_BYTES>() else { return false };
     let length = usize::from(u16::from_be_bytes([header[4], header[5]])).min(udp.len());
     let checksum = u16::from_be_bytes([header[6], header[7]]);
@@ -59,10 +60,10 @@ fn corrupt_udp(udp: &mut [u8], rng: &mut ImpairmentRng) -> bool {
     let at = UDP_HEADER_BYTES + rng.below(payload_len);
     let word_offset = at & !1;
     let before = word_at(udp, word_offset, length);
-    udp[at] ^= rng.random_bit_mask();
+    udp[at] ^= 1_u8 << rng.below(8);
     if checksum != 0 {
         // RFC 1624 equation 3. A result of zero would mean that there is no checksum.
-        let checksum = fold_checksum(
+        let checksum = !fold_checksum(
             u32::from(!checksum) + u32::from(!before) + u32::from(word_at(udp, word_offset, length)),
         );
         let checksum = if checksum == 0xffff { 0xffff } else { !checksum };
@@ -74,11 +75,6 @@ fn corrupt_udp(udp: &mut [u8], rng: &mut ImpairmentRng) -> bool {
 /// Returns a 16-bit word of the datagram as the checksum sees it: an odd final byte is padded with zero.
 fn word_at(udp: &[u8], at: usize, length: usize) -> u16 {
     u16::from_be_bytes([udp[at], if at + 1 < length { udp[at + 1] } else { 0 }])
-}
-
-fn fold_checksum(sum: u32) -> u16 {
-    let once = (sum & 0xffff) + (sum >> 16);
-    ((once & 0xffff) + (once >> 16)) as u16
 }
 
 #[cfg(test)]
@@ -101,7 +97,7 @@ mod tests {
     /// would drop the datagram.
     #[test]
     fn corruption_flips_one_bit_with_valid_checksum() {
-        let mut rng = ImpairmentRng::new(1);
+        let mut rng = SeededRng::new(1);
         for (v6, length) in (1..40).flat_map(|length| [(false, length), (true, length)]) {
             let before = udp_frame(v6, &vec![0xa7; length]);
             let mut after = before.clone();
@@ -137,7 +133,7 @@ mod tests {
     /// causes a panic.
     #[test]
     fn corruption_skips_arp_and_tolerates_truncation() {
-        let mut rng = ImpairmentRng::new(1);
+        let mut rng = SeededRng::new(1);
         let arp = [[0xff; 6].as_slice(), &[4; 6], &[8, 6], &[1; 28]].concat();
         let mut frame = arp.clone();
         assert!(!corrupt(&mut frame, &mut rng));

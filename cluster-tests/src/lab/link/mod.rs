@@ -7,7 +7,6 @@
 mod frame;
 mod process;
 mod relay;
-mod rng;
 mod switch;
 
 pub use process::{change_link, run_relay};

@@ -1,10 +1,10 @@
 //! The relay's switching logic, which decides where, when and how often each frame is delivered. It does no
 //! I/O, and time is passed in as microseconds.
 
-use super::rng::ImpairmentRng;
 use super::{LinkImpairment, PathReport, RelayRequest, RelayResponse, frame};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
+use tidegate_test_support::SeededRng;
 
 /// The maximum number of queued frames. Further frames are dropped and counted.
 const MAX_QUEUED_FRAMES: usize = 65_536;
@@ -25,7 +25,7 @@ pub(super) struct ImpairmentSwitch {
 #[derive(Debug)]
 struct PathState {
     report: PathReport,
-    rng: ImpairmentRng,
+    rng: SeededRng,
 }
 
 /// A queued frame. Frames are ordered by due time and then by arrival.
@@ -43,7 +43,7 @@ impl ImpairmentSwitch {
     pub(super) fn new(port_names: Vec<String>, seed: u64) -> ImpairmentSwitch {
         let new_path = |from: &String, to: &String| PathState {
             report: PathReport { from: from.clone(), to: to.clone(), ..PathReport::default() },
-            rng: ImpairmentRng::new(0),
+            rng: SeededRng::new(0),
         };
         let paths =
             port_names.iter().map(|from| port_names.iter().map(|to| new_path(from, to)).collect()).collect();
@@ -60,8 +60,8 @@ impl ImpairmentSwitch {
 
     fn reseed(&mut self, seed: u64) {
         for (index, path) in self.paths.iter_mut().flatten().enumerate() {
-            let mut seeder = ImpairmentRng::new(seed.wrapping_add((index as u64) << 32));
-            path.rng = ImpairmentRng::new(seeder.next_u64());
+            let mut seeder = SeededRng::new(seed.wrapping_add((index as u64) << 32));
+            path.rng = SeededRng::new(seeder.next_u64());
         }
     }
 

@@ -1,6 +1,6 @@
 //! Generates small rulesets from a seed.
 
-use tidegate_lab::policies::SeededRng;
+use tidegate_test_support::SeededRng;
 
 use super::network::{INTERFACES, IPSETS, pick};
 use super::templates::{IPTABLES, NFTABLES, Syntax};

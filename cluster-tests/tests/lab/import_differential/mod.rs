@@ -10,7 +10,7 @@ mod templates;
 
 use std::time::Duration;
 
-use tidegate_lab::policies::SeededRng;
+use tidegate_test_support::SeededRng;
 
 use crate::common::{sleep, wait_until};
 use generator::{Ruleset, generate_iptables, generate_nftables};

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use tidegate_lab::policies::SeededRng;
 use tidegate_rules::addr::proto;
+use tidegate_test_support::SeededRng;
 
 use crate::common::parse_ip;
 

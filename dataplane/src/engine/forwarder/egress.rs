@@ -5,6 +5,7 @@ use crate::drops::DropReason;
 use crate::engine::egress::{EgressError, egress_for_route};
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::{PathRule, SessionRoute};
+use crate::engine::state::borrowers::OnLink;
 use crate::engine::{EngineEvent, Forwarder, ShardState, Verdict};
 use crate::packet::build::IcmpErrorKind;
 use crate::route::{Egress, EgressId, PortId, Route, RouteKey, RouteResolution};
@@ -68,7 +69,6 @@ impl Transmitter<'_> {
     /// error where appropriate.
     pub(super) fn handle_egress_error(
         &mut self,
-        state: &mut ShardState,
         data: &[u8],
         ctx: &PacketContext,
         key: &RouteKey,
@@ -77,13 +77,13 @@ impl Transmitter<'_> {
     ) -> Verdict {
         let reason = match error {
             EgressError::AwaitNeighbour(verdict) => {
-                request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(&mut self.shard.on_link(), verdict);
                 return verdict;
             }
             EgressError::Drop(reason) => reason,
         };
-        let is_ingress_up = state.routes.port(ctx.ingress_port).is_some_and(|port| port.up);
-        let kind = match (reason, state.routes.route(key)) {
+        let is_ingress_up = self.shard.routes.port(ctx.ingress_port).is_some_and(|port| port.up);
+        let kind = match (reason, self.shard.routes.route(key)) {
             // The ingress interface is down too, so the interfaces are still coming up. Send no error, so
             // that the sender retries.
             (DropReason::PortDown, _) if !is_ingress_up => None,
@@ -98,7 +98,7 @@ impl Transmitter<'_> {
             _ => Some(IcmpErrorKind::NetUnreachable),
         };
         if let Some(kind) = kind {
-            self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
+            self.send_icmp_error(data, &ctx.packet, ctx.ingress_port, kind, now);
         }
         Verdict::Drop(reason)
     }
@@ -108,10 +108,10 @@ impl Transmitter<'_> {
 /// requests resolution and returns `Err` with the verdict to wait for it. `Err(None)` means that there is
 /// no usable route.
 pub(super) fn generated_packet_egress(
-    state: &mut ShardState,
+    state: &mut OnLink<'_>,
     route: RouteResolution,
 ) -> Result<Egress, Option<Verdict>> {
-    match egress_for_route(&state.routes, route) {
+    match egress_for_route(state.routes, route) {
         Ok((_, egress)) => Ok(egress),
         Err(EgressError::AwaitNeighbour(verdict)) => {
             request_neighbour_resolution(state, verdict);
@@ -121,8 +121,8 @@ pub(super) fn generated_packet_egress(
     }
 }
 
-pub(super) fn request_neighbour_resolution(state: &mut ShardState, verdict: Verdict) {
+pub(super) fn request_neighbour_resolution(state: &mut OnLink<'_>, verdict: Verdict) {
     if let Verdict::AwaitNeighbour { port, next_hop } = verdict {
-        state.reporter().push_event(EngineEvent::NeighbourMissing { port, next_hop });
+        state.events.push(state.counters, EngineEvent::NeighbourMissing { port, next_hop });
     }
 }

@@ -33,9 +33,8 @@ impl Forwarder {
     pub fn handle_neighbour_failure<F: Frame>(&mut self, state: &mut ShardState, frame: &F, now: Now) {
         state.count_drop(DropReason::NeighbourUnresolved);
         self.report_drop_to_taps(state, frame, DropReason::NeighbourUnresolved);
-        if let Some(packet) = parse_without_undoing_nat(state, frame.data(), frame.port()) {
-            self.transmitter().send_icmp_error(
-                state,
+        if let Some(packet) = parse_without_undoing_nat(&state.routes, frame.data(), frame.port()) {
+            self.transmitter(state).send_icmp_error(
                 frame.data(),
                 &packet,
                 frame.port(),
@@ -49,33 +48,29 @@ impl Forwarder {
 impl Transmitter<'_> {
     /// Answers a packet with a TCP RST or an ICMP unreachable, subject to the rate limit. Used for `reject`
     /// rules (J1), for flows that NAT64 refuses, and for TCP segments that have no session.
-    pub(super) fn send_reset_or_unreachable(
-        &mut self,
-        state: &mut ShardState,
-        data: &[u8],
-        ctx: &PacketContext,
-        now: Now,
-    ) {
+    pub(super) fn send_reset_or_unreachable(&mut self, data: &[u8], ctx: &PacketContext, now: Now) {
         if !matches!(ctx.packet.l4_info, L4::Tcp(_)) {
             let kind = if ctx.packet.l4_info == L4::Udp {
                 IcmpErrorKind::PortUnreachable
             } else {
                 IcmpErrorKind::AdminProhibited
             };
-            return self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
+            return self.send_icmp_error(data, &ctx.packet, ctx.ingress_port, kind, now);
         }
         if !self.error_reply_limits.resets.try_acquire(now) {
-            state.counters.error_replies_rate_limited += 1;
+            self.shard.counters.error_replies_rate_limited += 1;
             return;
         }
-        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, ctx.ingress_port)
+        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(self.shard.routes, data, ctx.ingress_port)
         else {
             return;
         };
         // Parse the frame again to get the addresses and ports as received.
-        let Some(received) = parse_without_undoing_nat(state, data, ctx.ingress_port) else { return };
+        let Some(received) = parse_without_undoing_nat(self.shard.routes, data, ctx.ingress_port) else {
+            return;
+        };
         if self.outbox.push(ctx.ingress_port, |out| build::tcp_reset(out, &received, own_mac, sender_mac)) {
-            state.counters.resets_sent += 1;
+            self.shard.counters.resets_sent += 1;
         }
     }
 
@@ -84,14 +79,15 @@ impl Transmitter<'_> {
     /// group on the interface has an address of the packet's family.
     pub(super) fn send_icmp_error(
         &mut self,
-        state: &mut ShardState,
         data: &[u8],
         packet: &Packet,
         port: PortId,
         kind: IcmpErrorKind,
         now: Now,
     ) {
-        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(&state.routes, data, port) else { return };
+        let Some((own_mac, sender_mac)) = reply_src_and_dst_macs(self.shard.routes, data, port) else {
+            return;
+        };
         // Reversing destination NAT has replaced the source of a server's reply with the public address.
         let mut packet: Packet = *packet;
         let received = packet::peek_tuple(data);
@@ -99,7 +95,7 @@ impl Transmitter<'_> {
         let key: RouteKey = RouteKey::new(&packet.tuple.reversed(), None);
         let addressed: Addr = received.map_or(packet.tuple.dst, |received| received.dst);
         let Some(source) =
-            self.virtual_addresses.icmp_error_source(&state.routes, &key, addressed, port, now)
+            self.virtual_addresses.icmp_error_source(self.shard.routes, &key, addressed, port, now)
         else {
             return;
         };
@@ -108,14 +104,14 @@ impl Transmitter<'_> {
             _ => &mut self.error_reply_limits.other_errors,
         };
         if !limit.try_acquire(now) {
-            state.counters.error_replies_rate_limited += 1;
+            self.shard.counters.error_replies_rate_limited += 1;
             return;
         }
         if self
             .outbox
             .push(port, |out| build::icmp_error(out, data, &packet, kind, own_mac, sender_mac, source))
         {
-            state.counters.icmp_errors_sent += 1;
+            self.shard.counters.icmp_errors_sent += 1;
         }
     }
 }
@@ -158,9 +154,8 @@ impl VirtualAddressState {
 }
 
 /// Parses a frame as it was received, without reversing NAT.
-pub(super) fn parse_without_undoing_nat(state: &ShardState, data: &[u8], port: PortId) -> Option<Packet> {
-    let accepts_partial_checksums =
-        state.routes.port(port).is_some_and(|port| port.accepts_partial_checksums);
+pub(super) fn parse_without_undoing_nat(routes: &RouteSnapshot, data: &[u8], port: PortId) -> Option<Packet> {
+    let accepts_partial_checksums = routes.port(port).is_some_and(|port| port.accepts_partial_checksums);
     packet::parse(data, ParseOptions { accepts_partial_checksums }).ok()
 }
 

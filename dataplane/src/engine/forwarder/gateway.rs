@@ -115,7 +115,7 @@ impl Forwarder {
         let egress = match egress_for_route(&state.routes, route) {
             Ok((_, egress)) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
-                request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(&mut state.on_link(), verdict);
                 return verdict;
             }
             Err(EgressError::Drop(reason)) => return Verdict::Drop(reason),
@@ -131,7 +131,7 @@ impl Forwarder {
         if data.len() - ETHERNET_HEADER_LEN <= egress.mtu as usize {
             Verdict::Transmit(egress.port)
         } else if frame.port() == WIREGUARD_PORT {
-            self.transmitter().handle_oversized_wireguard_packet(state, frame.data(), &egress)
+            self.transmitter(state).handle_oversized_wireguard_packet(frame.data(), &egress)
         } else {
             // This is a path MTU probe (RFC 8899). Dropping it shows the sender that the size is too large.
             Verdict::Drop(DropReason::TooBig)
@@ -143,18 +143,13 @@ impl Transmitter<'_> {
     /// Handles a WireGuard packet that exceeds the egress MTU as a router on the path would: fragments an
     /// IPv4 packet, and answers an IPv6 packet with "packet too big", after which the gateway fragments.
     #[cold]
-    fn handle_oversized_wireguard_packet(
-        &mut self,
-        state: &mut ShardState,
-        data: &[u8],
-        egress: &Egress,
-    ) -> Verdict {
+    fn handle_oversized_wireguard_packet(&mut self, data: &[u8], egress: &Egress) -> Verdict {
         let packet: Packet = match packet::parse(data, ParseOptions::default()) {
             Ok(packet) => packet,
             Err(reason) => return Verdict::Drop(reason),
         };
         if packet.is_v4 {
-            return self.send_fragments(state, data, &packet, egress);
+            return self.send_fragments(data, &packet, egress);
         }
         let kind: IcmpErrorKind =
             IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(egress.mtu).unwrap_or(u16::MAX) };

@@ -65,7 +65,7 @@ impl Forwarder {
         let egress = match self.session_egress(state, slot, error_dir, ctx) {
             Ok(egress) => egress,
             Err(EgressError::AwaitNeighbour(verdict)) => {
-                request_neighbour_resolution(state, verdict);
+                request_neighbour_resolution(&mut state.on_link(), verdict);
                 return verdict;
             }
             Err(EgressError::Drop(reason)) => return Verdict::Drop(reason),
@@ -74,7 +74,7 @@ impl Forwarder {
             return Verdict::Drop(DropReason::ZoneMismatch);
         }
         // The error may come from a router, whose address is not one of the session's.
-        if requires_ipsec(state, ctx, egress.port) {
+        if requires_ipsec(&state.routes, ctx, egress.port) {
             return Verdict::Drop(DropReason::IpsecRequired);
         }
         if ctx.packet.ttl <= 1 {
@@ -87,13 +87,13 @@ impl Forwarder {
             return Verdict::Drop(DropReason::BandwidthLimit);
         }
         let nat_rewrite = state.nat.nat_rewrite_for_icmp_error(&state.sessions, slot, error_dir, ctx);
-        let verdict = self.transmitter().forward_packet(
-            state,
+        let verdict = self.transmitter(state).forward_packet(
             frame,
             ctx,
             (slot, error_dir),
             &egress,
             nat_rewrite.as_ref(),
+            None,
         );
         // Keep a session that uses source NAT, because an ICMP error must not end a NAT mapping: the remote
         // host may be about to listen (RFC 4787, REQ-12).

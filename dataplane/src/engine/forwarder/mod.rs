@@ -20,6 +20,7 @@
 //! | `multicast` | Multicast sessions (templates) and their egress interfaces (leaves) |
 //! | `fragments` | Steering fragments to their flow's worker |
 //! | `error_replies`, `resets` | Generated ICMP errors and TCP resets |
+//! | `revocation`, `clear` | Ending and resetting live sessions ([`Resetter`]), also for `session clear` |
 //! | `truncated` | Reporting the path MTU for packets that were too large to receive in full |
 //! | `recent_drops` | Recent drops, for diagnosing failing flows |
 //! | `tap` | Packet capture and drop notifications |
@@ -32,6 +33,7 @@
 //! | `gateway` | Packets to and from the tunnel gateway |
 
 mod address_lists;
+mod clear;
 mod egress;
 mod error_replies;
 mod fragments;
@@ -57,6 +59,7 @@ pub(super) mod recent_drops;
 mod reconnect;
 mod reevaluate;
 mod resets;
+mod revocation;
 mod send;
 mod session_packet;
 mod setup;
@@ -75,6 +78,8 @@ use crate::engine::forwarder::reevaluate::RuleHits;
 use crate::engine::forwarder::setup_ack::SetupAckQueue;
 use crate::engine::forwarder::tap::Taps;
 use crate::engine::forwarder::virtual_addresses::VirtualAddressState;
+use crate::engine::limits::RateLimit;
+use crate::engine::state::borrowers::{Ending, Outgoing};
 use crate::engine::{EngineConfig, EngineError, PacketOutbox, ShardState, SynCookieSecret};
 use crate::fragment::FragmentCache;
 use crate::group::{ActiveGroups, VirtualAddresses};
@@ -129,13 +134,21 @@ struct FlowDecider<'a> {
     is_policy_behind: bool,
 }
 
-/// Rewrites packets for their egress, and generates fragments, ICMP errors and resets (`send`, `error_replies`, `resets`).
+/// Rewrites packets for their egress, and generates fragments and error replies (`send`, `error_replies`).
 struct Transmitter<'a> {
     outbox: &'a mut PacketOutbox,
     error_reply_limits: &'a mut error_replies::ErrorReplyLimits,
     nat64: &'a mut nat64::Nat64State,
     /// An ICMP error may come from a group's address.
     virtual_addresses: &'a VirtualAddressState,
+    shard: Outgoing<'a>,
+}
+
+/// Ends live sessions, and resets their endpoints (`revocation`).
+struct Resetter<'a> {
+    outbox: &'a mut PacketOutbox,
+    rate_limit: &'a mut RateLimit,
+    shard: Ending<'a>,
 }
 
 impl Forwarder {
@@ -150,9 +163,17 @@ impl Forwarder {
     }
 
     #[inline(always)]
-    fn transmitter(&mut self) -> Transmitter<'_> {
+    fn transmitter<'a>(&'a mut self, state: &'a mut ShardState) -> Transmitter<'a> {
         let Forwarder { outbox, error_reply_limits, nat64, virtual_addresses, .. } = self;
-        Transmitter { outbox, error_reply_limits, nat64, virtual_addresses }
+        Transmitter { outbox, error_reply_limits, nat64, virtual_addresses, shard: state.outgoing() }
+    }
+
+    fn resetter<'a>(&'a mut self, state: &'a mut ShardState) -> Resetter<'a> {
+        Resetter {
+            outbox: &mut self.outbox,
+            rate_limit: &mut self.error_reply_limits.resets,
+            shard: state.ending(),
+        }
     }
 
     /// Sets the interfaces that are down on each peer, by node ID. This node forwards the multicast streams that

@@ -7,7 +7,7 @@
 //! (`docs/internals/multicast.md`).
 
 use super::Transmitter;
-use crate::addr::{Addr, Mac, Tuple, proto};
+use crate::addr::{Addr, Mac, proto};
 use crate::drops::DropReason;
 use crate::engine::forwarder::ipsec::requires_ipsec;
 use crate::engine::forwarder::new_flow::FirstPacketEgress;
@@ -86,6 +86,15 @@ impl StreamsAwaitingTemplate {
             *entry = (0, Now(0));
         }
     }
+
+    /// Returns true if this node should create the template because the designated node has not done so in
+    /// time. The node must be in sync, or it cannot know that a template is missing. If no node is in sync,
+    /// any live node qualifies.
+    fn poll_should_take_over_template(&mut self, state: &ShardState, stream_hash: u64, now: Now) -> bool {
+        let is_owner_candidate =
+            state.cluster_view.as_ref().is_none_or(|view| view.owner_candidates().contains(&view.local_node));
+        is_owner_candidate && self.poll_template_wait_expired(stream_hash, now)
+    }
 }
 
 impl Forwarder {
@@ -112,7 +121,7 @@ impl Forwarder {
             Ok(found) => found,
             Err(reason) => return Verdict::Drop(reason),
         };
-        self.transmitter().send_to_multicast_leaves(state, frame, &ctx, leaves)
+        self.transmitter(state).send_to_multicast_leaves(frame, &ctx, leaves)
     }
 
     /// Parses and validates a multicast frame and looks up its route. Returns a verdict as `Err` if the frame
@@ -199,7 +208,7 @@ impl Forwarder {
                 state.ending().expire_session(slot);
             } else if state.sessions.hot(slot).ingress_zones[Direction::Original] != ctx.zone {
                 return Err(DropReason::ZoneMismatch);
-            } else if !self.should_forward_multicast_stream(state, slot, &ctx.tuple, route) {
+            } else if !self.peer_ports.should_forward_stream(state, slot, &ctx.tuple, route) {
                 self.streams_awaiting_template.stop_waiting_for_stream(ctx.session_key_hash);
                 let leaves: PortSet =
                     self.peer_ports.leaves_in_place_of_owner(state, slot, &ctx.tuple, route);
@@ -215,22 +224,6 @@ impl Forwarder {
             }
         }
         self.create_multicast_template(state, frame, ctx, route, now)
-    }
-
-    /// Returns true if this node forwards the template's packets. Normally the owner does. An unreplicated
-    /// template has an owner on every node, so the stream's designated node forwards instead.
-    fn should_forward_multicast_stream(
-        &self,
-        state: &ShardState,
-        slot: SlotId,
-        tuple: &Tuple,
-        route: &MulticastRoute,
-    ) -> bool {
-        if state.sessions.is_local_only(slot) {
-            self.peer_ports.is_designated_node(state, tuple, route)
-        } else {
-            state.ownership().is_local_owner(slot)
-        }
     }
 
     /// Returns the template's leaves, recomputing them after a policy or route change. Returns `None` if the
@@ -288,7 +281,13 @@ impl Forwarder {
             return Err(DropReason::ReversePath);
         }
         let is_designated = self.peer_ports.is_designated_node(state, &ctx.tuple, route);
-        if !is_designated && !self.poll_should_take_over_template(state, ctx.session_key_hash, now) {
+        if !is_designated
+            && !self.streams_awaiting_template.poll_should_take_over_template(
+                state,
+                ctx.session_key_hash,
+                now,
+            )
+        {
             return Err(DropReason::MulticastOtherNode);
         }
         let MulticastLeaves { ports, first_permitted } =
@@ -329,15 +328,6 @@ impl Forwarder {
         if is_within { Ok(ports) } else { Err(DropReason::BandwidthLimit) }
     }
 
-    /// Returns true if this node should create the template because the designated node has not done so in
-    /// time. The node must be in sync, or it cannot know that a template is missing. If no node is in sync,
-    /// any live node qualifies.
-    fn poll_should_take_over_template(&mut self, state: &mut ShardState, stream_hash: u64, now: Now) -> bool {
-        let is_owner_candidate =
-            state.cluster_view.as_ref().is_none_or(|view| view.owner_candidates().contains(&view.local_node));
-        is_owner_candidate && self.streams_awaiting_template.poll_template_wait_expired(stream_hash, now)
-    }
-
     /// Evaluates the policy for each leaf, counting and logging as for any first packet. Returns the drop
     /// reason to use if no leaf is permitted.
     fn evaluate_policy_per_egress<F: Frame>(
@@ -353,7 +343,7 @@ impl Forwarder {
             let Some(to_zone) = state.evaluator().leaf_zone(out_port) else { continue };
             let Some(policy) = state.policy() else { return DropReason::NoPolicy };
             match self.decider().evaluate_rules(policy, ctx, FirstPacketEgress { to_zone, out_port }) {
-                Ok(decision) => self.count_rule_hit(&decision, now),
+                Ok(decision) => self.rule_hits.count_decision(&decision, now),
                 Err(refusal) => {
                     self.refuse_first_packet(state, frame, ctx, refusal, false, now);
                     drop_reason = refusal.drop_reason();
@@ -369,7 +359,6 @@ impl Transmitter<'_> {
     /// and the worker makes copies for the others.
     fn send_to_multicast_leaves<F: Frame>(
         &mut self,
-        state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
         leaves: PortSet,
@@ -378,31 +367,32 @@ impl Transmitter<'_> {
         packet::rewrite::prepare_for_next_hop(frame.data_mut(), &ctx.packet, Mac::default(), dst_mac);
         let mut last_unfragmented: Option<Egress> = None;
         for port in leaves.iter() {
-            let Some(egress) = multicast_egress(&state.routes, port, ctx.packet.tuple.dst, dst_mac) else {
-                state.count_drop(DropReason::PortDown);
+            let Some(egress) = multicast_egress(self.shard.routes, port, ctx.packet.tuple.dst, dst_mac)
+            else {
+                self.shard.counters.drops.increment(DropReason::PortDown);
                 continue;
             };
-            if requires_ipsec(state, ctx, port) {
-                state.count_drop(DropReason::IpsecRequired);
+            if requires_ipsec(self.shard.routes, ctx, port) {
+                self.shard.counters.drops.increment(DropReason::IpsecRequired);
             } else if ctx.exceeds_mtu(&egress) {
-                self.send_multicast_leaf_fragments(state, frame, ctx, &egress);
+                self.send_multicast_leaf_fragments(frame, ctx, &egress);
             } else if let Some(previous) = last_unfragmented.replace(egress) {
-                self.queue_multicast_copy(state, ctx, &previous);
+                self.queue_multicast_copy(ctx, &previous);
             }
         }
         let Some(egress) = last_unfragmented else { return Verdict::Consumed };
         set_src_mac(frame.data_mut(), egress.src_mac);
-        count_forwarded_packet(&mut state.counters, ctx);
+        count_forwarded_packet(self.shard.counters, ctx);
         Verdict::Transmit(egress.port)
     }
 
-    fn queue_multicast_copy(&mut self, state: &mut ShardState, ctx: &PacketContext, egress: &Egress) {
+    fn queue_multicast_copy(&mut self, ctx: &PacketContext, egress: &Egress) {
         let copy =
             FrameCopyRequest { frame_index: ctx.batch_index, port: egress.port, src_mac: egress.src_mac };
         if self.outbox.request_frame_copy(copy) {
-            count_forwarded_packet(&mut state.counters, ctx);
+            count_forwarded_packet(self.shard.counters, ctx);
         } else {
-            state.count_drop(DropReason::MulticastCopyLost);
+            self.shard.counters.drops.increment(DropReason::MulticastCopyLost);
         }
     }
 
@@ -410,18 +400,17 @@ impl Transmitter<'_> {
     /// leaves are not affected.
     fn send_multicast_leaf_fragments<F: Frame>(
         &mut self,
-        state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
         egress: &Egress,
     ) {
         if ctx.packet.dont_fragment {
-            return state.count_drop(DropReason::TooBig);
+            return self.shard.counters.drops.increment(DropReason::TooBig);
         }
         set_src_mac(frame.data_mut(), egress.src_mac);
-        match self.send_fragments(state, frame.data(), &ctx.packet, egress) {
-            Verdict::Drop(reason) => state.count_drop(reason),
-            _ => count_forwarded_packet(&mut state.counters, ctx),
+        match self.send_fragments(frame.data(), &ctx.packet, egress) {
+            Verdict::Drop(reason) => self.shard.counters.drops.increment(reason),
+            _ => count_forwarded_packet(self.shard.counters, ctx),
         }
     }
 }

@@ -55,4 +55,20 @@ impl PeerPorts {
         let zone = state.sessions.hot(slot).ingress_zones[Direction::Original];
         state.evaluator().multicast_leaves(tuple, zone, &MulticastRoute { egress_ports, ..*route }).ports
     }
+
+    /// Returns true if this node forwards the template's packets. Normally the owner does. An unreplicated
+    /// template has an owner on every node, so the stream's designated node forwards instead.
+    pub(super) fn should_forward_stream(
+        &self,
+        state: &ShardState,
+        slot: SlotId,
+        tuple: &Tuple,
+        route: &MulticastRoute,
+    ) -> bool {
+        if state.sessions.is_local_only(slot) {
+            self.is_designated_node(state, tuple, route)
+        } else {
+            state.ownership().is_local_owner(slot)
+        }
+    }
 }

@@ -11,6 +11,7 @@ use crate::engine::limits::{LimitHit, NewFlow};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::path::FirstHop;
+use crate::engine::state::borrowers::{Admission, LimitCheck, NatView};
 use crate::engine::{ShardState, Verdict};
 use crate::names::ZoneId;
 use crate::nat::index::SessionLocation;
@@ -59,7 +60,7 @@ impl NatFlowParams {
 
     /// Returns the parameters that a flow with `tuple` would have if it started now.
     fn predicted(
-        state: &ShardState,
+        state: NatView<'_>,
         key: &RouteKey,
         tuple: &Tuple,
         to_zone: ZoneId,
@@ -79,7 +80,7 @@ impl NatSelector<'_> {
     #[inline]
     fn plan_nat(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         ctx: &PacketContext,
         params: &NatFlowParams,
         now: Now,
@@ -104,7 +105,7 @@ impl NatSelector<'_> {
             OneToOne(src) => is_translatable || Tuple { src: *src, ..ctx.tuple } == ctx.packet.tuple,
             Shared(addresses) if !PORT_TRANSLATED_PROTOCOLS.contains(&ctx.tuple.protocol) => {
                 // Traffic without ports to an interface address belongs to the kernel.
-                addresses.retain(|address| !state.nat.is_local_snat_address(&state.routes, *address));
+                addresses.retain(|address| !state.nat.is_local_snat_address(state.routes, *address));
                 is_translatable && !addresses.is_empty()
             }
             Shared(_) | Unchanged => true,
@@ -115,7 +116,7 @@ impl NatSelector<'_> {
     /// Returns true if neither source NAT nor prefix translation applies to a new flow.
     pub(super) fn keeps_source_address(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         ctx: &PacketContext,
         flow: &PermittedFlow,
         now: Now,
@@ -123,7 +124,7 @@ impl NatSelector<'_> {
         let params = NatFlowParams::new(flow, None);
         match self.plan_nat(state, ctx, &params, now) {
             Ok(PostNatSourceAddress::Unchanged) => {
-                first_packet_tuple(state, ctx, params.to_zone) == ctx.tuple
+                first_packet_tuple(state.nat, ctx, params.to_zone) == ctx.tuple
             }
             Ok(PostNatSourceAddress::OneToOne(address)) => address == ctx.tuple.src,
             Ok(PostNatSourceAddress::Shared(_)) | Err(_) => false,
@@ -135,7 +136,7 @@ impl NatSelector<'_> {
     #[inline]
     pub(super) fn allocate_nat_tuple(
         &self,
-        state: &mut ShardState,
+        state: &mut Admission<'_>,
         ctx: &PacketContext,
         flow: &NewFlow,
         params: &NatFlowParams,
@@ -149,7 +150,7 @@ impl NatSelector<'_> {
 
     fn allocate_by_nat_rules(
         &self,
-        state: &mut ShardState,
+        state: &mut Admission<'_>,
         ctx: &PacketContext,
         flow: &NewFlow,
         params: &NatFlowParams,
@@ -157,18 +158,18 @@ impl NatSelector<'_> {
     ) -> Result<Option<NatReservation>, DropReason> {
         let replaced = params
             .replaced_slot
-            .and_then(|replaced| Some((replaced, state.nat.nat_tuple(&state.sessions, replaced)?)));
-        let addresses = match self.plan_nat(state, ctx, params, now)? {
+            .and_then(|replaced| Some((replaced, state.nat.nat_tuple(state.sessions, replaced)?)));
+        let addresses = match self.plan_nat(state.nat_view(), ctx, params, now)? {
             PostNatSourceAddress::Unchanged => return Ok(None),
             PostNatSourceAddress::Shared(addresses) => addresses,
             PostNatSourceAddress::OneToOne(src) => {
                 let nat_tuple = Tuple { src, ..ctx.tuple };
                 let inherited = replaced
                     .filter(|(_, old_tuple)| *old_tuple == nat_tuple)
-                    .and_then(|(old, _)| state.nat.inherit_nat_tuple(&state.sessions, old, nat_tuple));
+                    .and_then(|(old, _)| state.nat.inherit_nat_tuple(state.sessions, old, nat_tuple));
                 return inherited
-                    .or_else(|| state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))
-                    .map_or_else(|| reserve_other_source_port(state, &ctx.tuple, nat_tuple), Ok)
+                    .or_else(|| state.nat.reserve_nat_tuple(state.sessions, &ctx.tuple, nat_tuple))
+                    .map_or_else(|| reserve_other_source_port(state.nat_view(), &ctx.tuple, nat_tuple), Ok)
                     .map(Some);
             }
         };
@@ -176,7 +177,7 @@ impl NatSelector<'_> {
             // Without ports, only one host at a time can use a public address for a given protocol and
             // server.
             let reserved = addresses.into_iter().find_map(|src| {
-                state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, Tuple { src, ..ctx.tuple })
+                state.nat.reserve_nat_tuple(state.sessions, &ctx.tuple, Tuple { src, ..ctx.tuple })
             });
             return reserved.map(Some).ok_or(DropReason::NatNoPorts);
         }
@@ -185,14 +186,14 @@ impl NatSelector<'_> {
                 && (old_tuple.dst, old_tuple.dst_port) == (ctx.tuple.dst, ctx.tuple.dst_port)
         };
         if let Some((old, old_tuple)) = replaced.filter(|(_, old_tuple)| is_reusable(old_tuple))
-            && let Some(reservation) = state.nat.inherit_nat_tuple(&state.sessions, old, old_tuple)
+            && let Some(reservation) = state.nat.inherit_nat_tuple(state.sessions, old, old_tuple)
         {
             return Ok(Some(reservation));
         }
         if let Some(mapping) =
             state.nat.full_cone_mapping(&ctx.tuple).filter(|it| addresses.contains(&it.address))
             && let Some(reservation) = state.nat.reserve_nat_tuple(
-                &state.sessions,
+                state.sessions,
                 &ctx.tuple,
                 Tuple { src: mapping.address, src_port: mapping.port, ..ctx.tuple },
             )
@@ -206,13 +207,13 @@ impl NatSelector<'_> {
     /// addresses has a port for it. Reserves nothing.
     pub(super) fn predict_nat_source(
         &self,
-        state: &ShardState,
+        state: &LimitCheck<'_>,
         ctx: &PacketContext,
         flow: &NewFlow,
         params: &NatFlowParams,
         now: Now,
     ) -> Result<(Option<Addr>, Option<LimitHit>), DropReason> {
-        let addresses = match self.plan_nat(state, ctx, params, now)? {
+        let addresses = match self.plan_nat(state.nat_view(), ctx, params, now)? {
             PostNatSourceAddress::Unchanged => return Ok((None, None)),
             PostNatSourceAddress::OneToOne(address) => return Ok((Some(address), None)),
             PostNatSourceAddress::Shared(addresses) => addresses,
@@ -231,7 +232,7 @@ impl NatSelector<'_> {
     /// sender. Reserves nothing. Returns `None` if there is no such tuple or another session uses it.
     pub(super) fn predict_nat_tuple(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         ctx: &PacketContext,
         egress: &Egress,
         now: Now,
@@ -251,12 +252,12 @@ impl NatSelector<'_> {
                 Tuple { src, src_port, ..ctx.tuple }
             }
         };
-        state.nat.find_by_nat_tuple(&state.sessions, &nat_tuple).is_none().then_some(nat_tuple)
+        state.nat.find_by_nat_tuple(state.sessions, &nat_tuple).is_none().then_some(nat_tuple)
     }
 
     fn select_nat_source(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         nat: &NatRules,
         ctx: &PacketContext,
         params: &NatFlowParams,
@@ -295,7 +296,7 @@ impl NatSelector<'_> {
     /// Returns the public addresses that `rule_address`, from a source NAT rule, gives to the host `key.src`.
     fn resolve_nat_source(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         nat: &NatRules,
         rule_address: SourceNatAddress,
         key: &RouteKey,
@@ -329,7 +330,7 @@ impl NatSelector<'_> {
     /// own address if NAT may use that. Prefers an address in the next hop's subnet.
     fn snat_address_on_interface(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         key: &RouteKey,
         params: &NatFlowParams,
         now: Now,
@@ -341,7 +342,7 @@ impl NatSelector<'_> {
             state
                 .routes
                 .interface_address_towards(key, out_port, next_hop)
-                .filter(|address| state.nat.is_local_snat_address(&state.routes, *address))
+                .filter(|address| state.nat.is_local_snat_address(state.routes, *address))
         };
         self.virtual_addresses
             .virtual_snat_address(
@@ -377,9 +378,8 @@ impl NatSelector<'_> {
     /// is a virtual or interface address there. Always true without source NAT, and for pool and static NAT
     /// addresses, which are not tied to an interface.
     #[inline]
-    pub(super) fn is_nat_valid_on_egress(&self, state: &ShardState, slot: SlotId, port: PortId) -> bool {
-        let (Some(nat_tuple), Some(nat)) =
-            (state.nat.nat_tuple(&state.sessions, slot), state.nat.nat_rules())
+    pub(super) fn is_nat_valid_on_egress(&self, state: NatView<'_>, slot: SlotId, port: PortId) -> bool {
+        let (Some(nat_tuple), Some(nat)) = (state.nat.nat_tuple(state.sessions, slot), state.nat.nat_rules())
         else {
             return true;
         };
@@ -430,7 +430,7 @@ pub(super) fn undo_nat_for_lookup(state: &ShardState, packet: &mut Packet) -> Re
 /// because the server may base its access control on it.
 #[cold]
 fn reserve_other_source_port(
-    state: &ShardState,
+    state: NatView<'_>,
     flow: &Tuple,
     taken: Tuple,
 ) -> Result<NatReservation, DropReason> {
@@ -440,7 +440,7 @@ fn reserve_other_source_port(
     // The client can reach the server through any node, so each node keeps to its own port blocks.
     let ports = state.nat.available_nat_ports(state.cluster_view.as_deref(), false);
     port_order::candidate_ports(flow, ports.ok_or(DropReason::NatNotReady)?, true)
-        .find_map(|src_port| state.nat.reserve_nat_tuple(&state.sessions, flow, Tuple { src_port, ..taken }))
+        .find_map(|src_port| state.nat.reserve_nat_tuple(state.sessions, flow, Tuple { src_port, ..taken }))
         .ok_or(DropReason::NatPortsExhausted)
 }
 

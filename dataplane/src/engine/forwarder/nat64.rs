@@ -139,7 +139,6 @@ impl Transmitter<'_> {
     #[inline(never)]
     pub(super) fn send_translated(
         &mut self,
-        state: &mut ShardState,
         data: &mut [u8],
         packet: &Packet,
         egress: &Egress,
@@ -171,9 +170,8 @@ impl Transmitter<'_> {
                 return Verdict::Drop(DropReason::TransmitFull);
             }
             if is_later_fragment {
-                self.release_first_frame(state, &translated, egress.port);
-            } else if translated.lacks_checksum()
-                && self.hold_first_frame(state, &mut translated, packet).is_none()
+                self.release_first_frame(&translated, egress.port);
+            } else if translated.lacks_checksum() && self.hold_first_frame(&mut translated, packet).is_none()
             {
                 return refused;
             }
@@ -182,40 +180,35 @@ impl Transmitter<'_> {
             {
                 return Verdict::Drop(DropReason::TransmitFull);
             }
-            state.counters.packets_fragmented += u64::from(frame_count > 1);
+            self.shard.counters.packets_fragmented += u64::from(frame_count > 1);
             if translated.lacks_checksum() {
                 return Verdict::Consumed;
             }
         }
-        state.counters.forwarded_packets += 1;
-        state.counters.forwarded_bytes += u64::from(packet.ip_len());
+        self.shard.counters.forwarded_packets += 1;
+        self.shard.counters.forwarded_bytes += u64::from(packet.ip_len());
         Verdict::Consumed
     }
 
     /// Keeps the first frame of `fragment` until its checksum is known. It counts as forwarded only then.
     #[cold]
-    fn hold_first_frame(
-        &mut self,
-        state: &mut ShardState,
-        fragment: &mut TranslatedPacket<'_>,
-        received: &Packet,
-    ) -> Option<()> {
-        let deadline = Now(state.clock.0 + u64::from(state.config.fragment_config.timeout_ms));
+    fn hold_first_frame(&mut self, fragment: &mut TranslatedPacket<'_>, received: &Packet) -> Option<()> {
+        let deadline = Now(self.shard.clock.0 + u64::from(self.shard.config.fragment_config.timeout_ms));
         if self.nat64.missing_checksums.hold(FirstFrame::take(fragment, received.ip_len(), deadline)?) {
-            state.count_drop(DropReason::FragmentQueueFull);
+            self.shard.counters.drops.increment(DropReason::FragmentQueueFull);
         }
         Some(())
     }
 
     /// Sends the first frame of a datagram that waits for its checksum, if `fragment` completes it.
     #[cold]
-    fn release_first_frame(&mut self, state: &mut ShardState, fragment: &TranslatedPacket<'_>, port: PortId) {
+    fn release_first_frame(&mut self, fragment: &TranslatedPacket<'_>, port: PortId) {
         let Some(first) = self.nat64.missing_checksums.add(fragment) else { return };
         if self.outbox.push_forwarded(port, |out| first.write(out, fragment)) {
-            state.counters.forwarded_packets += 1;
-            state.counters.forwarded_bytes += u64::from(first.received_len);
+            self.shard.counters.forwarded_packets += 1;
+            self.shard.counters.forwarded_bytes += u64::from(first.received_len);
         } else {
-            state.count_drop(DropReason::TransmitFull);
+            self.shard.counters.drops.increment(DropReason::TransmitFull);
         }
     }
 }

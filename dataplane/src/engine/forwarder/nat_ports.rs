@@ -5,10 +5,10 @@ use super::NatSelector;
 use super::port_order;
 use crate::addr::{Addr, Tuple, proto};
 use crate::drops::DropReason;
-use crate::engine::ShardState;
 use crate::engine::limits::{LimitHit, LimitKind, NewFlow, PortRange, Shortage};
 use crate::engine::nat::NatReservation;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::borrowers::{Admission, LimitCheck, NatView};
 use crate::nat::port_blocks::PortBlocks;
 use crate::time::Now;
 
@@ -16,7 +16,7 @@ impl NatSelector<'_> {
     /// Reserves a port on the first of `addresses` that has one. Displaces a session only if none has.
     pub(super) fn allocate_nat_port(
         &self,
-        state: &mut ShardState,
+        state: &mut Admission<'_>,
         ctx: &PacketContext,
         flow: &NewFlow,
         addresses: &[Addr],
@@ -26,15 +26,14 @@ impl NatSelector<'_> {
             (DropReason::NatNotReady, None);
         for may_displace in [false, true] {
             for address in addresses {
-                let Some(range) = self.port_range(state, ctx, *address, now) else { continue };
+                let Some(range) = self.port_range(state.nat_view(), ctx, *address, now) else { continue };
                 // The counts are estimates and omit privileged ports, so only the search can show that no port is left.
                 let hit = state
                     .nat
-                    .port_share_hit(&state.sessions, &state.routes, flow, *address, range.ports)
+                    .port_share_hit(state.sessions, state.routes, flow, *address, range.ports)
                     .filter(|hit| hit.kind == LimitKind::NatPortShare);
                 if hit.is_some()
-                    && !(may_displace
-                        && state.admission().displace_finished_session(Shortage::PortShare(range)))
+                    && !(may_displace && state.displace_finished_session(Shortage::PortShare(range)))
                 {
                     share_hit = hit;
                     continue;
@@ -47,40 +46,39 @@ impl NatSelector<'_> {
                     && (!takes_held || self.virtual_addresses.is_exclusively_active());
                 let free =
                     if repeats_search { None } else { self.search_nat_port(state, ctx, &range, takes_held) };
-                let found = free.or_else(|| {
-                    may_displace.then(|| state.admission().take_port_of_finished_session(range))?
-                });
+                let found =
+                    free.or_else(|| may_displace.then(|| state.take_port_of_finished_session(range))?);
                 if let Some(reservation) = found {
                     return Ok(reservation);
                 }
             }
         }
-        Err(share_hit.map_or(drop_reason, |hit| state.admission().report_limit_hit(hit)))
+        Err(share_hit.map_or(drop_reason, |hit| state.report_limit_hit(hit)))
     }
 
     /// Returns a hit if `allocate_nat_port` would find no port on `address`.
     pub(super) fn predict_port_hit(
         &self,
-        state: &ShardState,
+        state: &LimitCheck<'_>,
         ctx: &PacketContext,
         flow: &NewFlow,
         address: Addr,
         now: Now,
     ) -> Option<LimitHit> {
-        let range: PortRange = self.port_range(state, ctx, address, now)?;
+        let range: PortRange = self.port_range(state.nat_view(), ctx, address, now)?;
         let hit: LimitHit =
-            state.nat.port_share_hit(&state.sessions, &state.routes, flow, address, range.ports)?;
+            state.nat.port_share_hit(state.sessions, state.routes, flow, address, range.ports)?;
         let shortage = if hit.kind == LimitKind::NatPortShare {
             Shortage::PortShare(range)
         } else {
             Shortage::Ports(range)
         };
-        (!state.limit_check().has_finished_session(shortage)).then_some(hit)
+        (!state.has_finished_session(shortage)).then_some(hit)
     }
 
     pub(super) fn port_range(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         ctx: &PacketContext,
         address: Addr,
         now: Now,
@@ -103,18 +101,17 @@ impl NatSelector<'_> {
 
     fn search_nat_port(
         &self,
-        state: &mut ShardState,
+        state: &mut Admission<'_>,
         ctx: &PacketContext,
         range: &PortRange,
         takes_held: bool,
     ) -> Option<NatReservation> {
         let mut tries: u64 = 0;
-        let found = self.candidate_nat_ports(state, ctx, range).find_map(|src_port| {
+        let found = self.candidate_nat_ports(state.nat_view(), ctx, range).find_map(|src_port| {
             tries += 1;
             let nat_tuple = Tuple { src_port, ..range.nat_tuple };
-            state.nat.reserve_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple).or_else(|| {
-                takes_held
-                    .then(|| state.nat.reserve_held_nat_tuple(&state.sessions, &ctx.tuple, nat_tuple))?
+            state.nat.reserve_nat_tuple(state.sessions, &ctx.tuple, nat_tuple).or_else(|| {
+                takes_held.then(|| state.nat.reserve_held_nat_tuple(state.sessions, &ctx.tuple, nat_tuple))?
             })
         });
         state.counters.nat_port_searches += 1;
@@ -125,13 +122,13 @@ impl NatSelector<'_> {
     /// Returns the ports of the range's public address that the flow may use, in order of preference.
     pub(super) fn candidate_nat_ports(
         &self,
-        state: &ShardState,
+        state: NatView<'_>,
         ctx: &PacketContext,
         range: &PortRange,
     ) -> impl Iterator<Item = u16> {
         let (ports, address) = (range.ports, range.nat_tuple.src);
         let (nat, is_local_address) =
-            (state.nat.nat_rules(), state.nat.is_local_snat_address(&state.routes, address));
+            (state.nat.nat_rules(), state.nat.is_local_snat_address(state.routes, address));
         // Privileged ports are in no node's share, so the address's active node always keeps them. Low
         // ICMP identifiers are avoided on interface addresses, because the kernel numbers its own queries
         // from 1.
@@ -174,7 +171,7 @@ impl NatSelector<'_> {
     }
 
     /// Returns false if a member that this node cannot reach may be giving its ports to other hosts.
-    fn may_use_foreign_ports(&self, state: &ShardState) -> bool {
+    fn may_use_foreign_ports(&self, state: NatView<'_>) -> bool {
         self.virtual_addresses.has_virtual_addresses()
             || self.virtual_addresses.is_exclusively_active()
             || state.cluster_view.as_ref().is_none_or(|view| !view.has_unreachable_members)

@@ -138,7 +138,7 @@ impl FlowDecider<'_> {
         }
         self.route_and_evaluate(state, policy, ctx, addressed, now, |_| {})
             .ok()
-            .filter(|flow| self.nat.keeps_source_address(state, ctx, flow, now))
+            .filter(|flow| self.nat.keeps_source_address(state.nat_view(), ctx, flow, now))
     }
 
     /// Checks the path of a transit flow in both directions, and evaluates `policy` for it.
@@ -174,13 +174,13 @@ impl FlowDecider<'_> {
             observe(FlowStep::Nat64Entry(nat64::find_entry(state, ctx, &hop).map_err(Refusal::Nat64)?));
         }
         // An announced data connection has the decision of its control connection (J12).
-        let pinhole_match: Option<Box<PinholeMatch>> = state.find_pinhole(ctx, hop.zone, now);
+        let pinhole_match: Option<Box<PinholeMatch>> = state.evaluator().find_pinhole(ctx, hop.zone, now);
         let decision: PolicyDecision = match &pinhole_match {
             Some(pinhole_match) => pinhole_match.decision,
             None => self.evaluate_rules(policy, ctx, FirstPacketEgress { to_zone: hop.zone, out_port })?,
         };
         observe(FlowStep::Rule(decision));
-        if state.is_refused_peer_service(policy, ctx) {
+        if state.peer_access.is_refused_peer_service(policy, ctx) {
             return Err(Refusal::Silent(DropReason::PeerService));
         }
         let reply: RouteKey = ctx.reply_route_key(Some(hop.port));

@@ -18,7 +18,7 @@ pub(super) fn tunnel_to_node_verdict(state: &ShardState, ctx: &PacketContext, no
         && !ctx.is_nat_undone
         && !ctx.is_prefix_translated
         && (state.routes.is_local_address(ctx.packet.tuple.dst) || is_for_virtual_service(state, ctx))
-        && state.new_flow_dnat_destination(ctx, now).is_none();
+        && state.evaluator().new_flow_dnat_destination(ctx, now).is_none();
     is_for_node.then(|| match &state.policy {
         None => Verdict::Drop(DropReason::NoPolicy),
         Some(policy) if policy.is_blocked(ctx.packet.tuple.src) => Verdict::Drop(DropReason::Blocked),

@@ -378,11 +378,8 @@ mod tests {
     fn queue_matches_reference_model() {
         let mut queue = PacketQueue::new(0);
         let mut model: VecDeque<(u16, u32, Vec<u8>)> = VecDeque::new();
-        let mut random = 0x9e37_79b9_u64;
-        let mut random_below = |n: u64| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (random >> 33) % n
-        };
+        let mut rng = tidegate_test_support::SeededRng::new(1);
+        let mut random_below = |end: u64| rng.below(end);
         for step in 0..40_000u32 {
             let flow = random_below(300) as u16;
             if random_below(5) < 3 {

@@ -72,8 +72,9 @@ impl Predictor<'_> {
         if tunnel_to_node_verdict(state, ctx, now).is_some() {
             return Ok(FlowOutcome::ThisNode);
         }
-        let ctx = &ctx
-            .with_dnat_tuple(state.new_flow_dnat_destination(ctx, now).map_or(ctx.tuple, |real| real.tuple));
+        let ctx = &ctx.with_dnat_tuple(
+            state.evaluator().new_flow_dnat_destination(ctx, now).map_or(ctx.tuple, |real| real.tuple),
+        );
         self.add_translation(ctx.tuple);
         let permitted: PermittedFlow =
             match forwarder
@@ -99,7 +100,7 @@ impl Predictor<'_> {
         self.add_neighbour(permitted.route)?;
         let flow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision: permitted.decision };
         let nat = forwarder.nat_selector().predict_nat_source(
-            state,
+            &state.limit_check(),
             ctx,
             &flow,
             &NatFlowParams::new(&permitted, None),
@@ -115,7 +116,7 @@ impl Predictor<'_> {
             return Err(hit.kind.drop_reason());
         }
         let sent: Tuple = nat?.0.map_or_else(
-            || first_packet_tuple(state, ctx, permitted.hop.zone),
+            || first_packet_tuple(&state.nat, ctx, permitted.hop.zone),
             |src| Tuple { src, ..ctx.tuple },
         );
         if new_flow_requires_ipsec(state, ctx, received.dst, &permitted.hop, Some(sent)) {

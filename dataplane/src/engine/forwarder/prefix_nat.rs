@@ -1,15 +1,20 @@
 //! Applies IPv6 prefix translation to received and forwarded packets.
 
+use super::virtual_addresses::VirtualAddressState;
 use crate::addr::{Addr, Tuple, proto};
 use crate::engine::egress::egress_for_route;
+use crate::engine::nat::NatState;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::borrowers::Outgoing;
 use crate::engine::{Forwarder, Frame, ShardState};
+use crate::group::VirtualAddresses;
 use crate::names::ZoneId;
 use crate::packet::rewrite::{self, PrefixRewrite};
 use crate::packet::{L4, Packet};
 use crate::route::{PortId, RouteResolution};
 use crate::session::Direction;
 use crate::table::SlotId;
+use crate::time::Now;
 use tidegate_rules::Action;
 
 /// Reverses IPv6 prefix translation in the parsed headers of a packet to a host's public address. Returns
@@ -31,7 +36,7 @@ pub(in crate::engine) fn reverse_prefix_translation(state: &ShardState, packet: 
 /// Applies IPv6 prefix translation to the frame, including the packet quoted in an ICMP error.
 #[inline]
 pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
-    state: &ShardState,
+    state: &Outgoing<'_>,
     frame: &mut F,
     ctx: &PacketContext,
     slot: SlotId,
@@ -43,7 +48,7 @@ pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
     // A packet to a public address is hairpin traffic if it comes from an inside host, whatever its zone.
     let to_public = |host: Addr| {
         let for_hairpin = || nat.prefix_nat_to_public_zoneless(host).filter(|_| ctx.is_prefix_translated);
-        state.nat.public_ipv6_address(&state.sessions, slot, direction, host).or_else(for_hairpin)
+        state.nat.public_ipv6_address(state.sessions, slot, direction, host).or_else(for_hairpin)
     };
     let tuple = ctx.packet.tuple;
     let quoted_packet_addresses = match ctx.packet.l4_info {
@@ -64,8 +69,8 @@ pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
 }
 
 /// Returns the tuple with which the first packet of a flow leaves into `to_zone`, apart from IPv4 source NAT.
-pub(super) fn first_packet_tuple(state: &ShardState, ctx: &PacketContext, to_zone: ZoneId) -> Tuple {
-    let public_source = state.nat.nat_rules().and_then(|nat| match ctx.is_prefix_translated {
+pub(super) fn first_packet_tuple(nat: &NatState, ctx: &PacketContext, to_zone: ZoneId) -> Tuple {
+    let public_source = nat.nat_rules().and_then(|nat| match ctx.is_prefix_translated {
         true => nat.prefix_nat_to_public_zoneless(ctx.tuple.src),
         false => nat.prefix_nat_to_public(to_zone, ctx.tuple.src),
     });
@@ -97,18 +102,23 @@ impl Forwarder {
             let Some(zone) = arrival.zone else { return false };
             let Some(public) = nat.prefix_nat_to_public(zone, ctx.tuple.src) else { return false };
             !matches!(route, RouteResolution::Routed { port, .. } if port == arrival.id)
-                && !self.receives_all_traffic_on(state, arrival.id)
+                && !self.virtual_addresses.receives_all_traffic_on(
+                    &state.routing.virtual_addresses,
+                    arrival.id,
+                    state.clock,
+                )
                 && permits_request_from(zone)
                 && state.routes.provider_hop(&ctx.route_key(), public, |port| port.id == arrival.id).is_some()
         })
     }
+}
 
+impl VirtualAddressState {
     /// Returns true if the interface has virtual addresses, and only this node answers for them.
-    fn receives_all_traffic_on(&self, state: &ShardState, port: PortId) -> bool {
-        let mut addresses =
-            state.routing.virtual_addresses.addresses.iter().filter(|it| it.port == port).peekable();
+    fn receives_all_traffic_on(&self, all: &VirtualAddresses, port: PortId, now: Now) -> bool {
+        let mut addresses = all.addresses.iter().filter(|it| it.port == port).peekable();
         addresses.peek().is_some()
-            && !self.virtual_addresses.are_hosts_shared_on(port)
-            && addresses.all(|it| self.virtual_addresses.is_active_for_group(it.group, state.clock))
+            && !self.are_hosts_shared_on(port)
+            && addresses.all(|it| self.is_active_for_group(it.group, now))
     }
 }

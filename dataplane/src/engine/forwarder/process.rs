@@ -14,6 +14,7 @@ use crate::route::{PortId, QUIC_GATEWAY_PORT, WIREGUARD_PORT};
 use crate::table::{SlotId, shard_for_flow_hash};
 use crate::time::Now;
 use arrayvec::ArrayVec;
+use std::convert::identity;
 use tidegate_rules::FlowPrefixPositions;
 
 impl Forwarder {
@@ -194,7 +195,7 @@ impl Forwarder {
             return self.forward_icmp_error(state, frame, ctx, &error, slot, now);
         }
         match slot {
-            Some(s) => self.process_session_packet(state, frame, ctx, s, now),
+            Some(s) => self.process_session_packet(state, frame, ctx, s, now).unwrap_or_else(identity),
             None => self.process_first_packet(state, frame, ctx, None, now),
         }
     }

@@ -54,7 +54,7 @@ impl Forwarder {
         reservation.iter().for_each(|it| state.nat.assign_nat_tuple(&mut state.sessions, slot, it));
         state.path_follower().store_path(slot, entry.path(), entry.was_offered());
         state.settings().assign_limit(slot, decision.limit);
-        self.count_rule_hit(&decision, now);
+        self.rule_hits.count_decision(&decision, now);
         state.replication.log_new_session(
             &state.sessions,
             &mut state.counters.replication,

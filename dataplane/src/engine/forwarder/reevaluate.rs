@@ -4,7 +4,7 @@
 //! second.
 
 use crate::addr::Tuple;
-use crate::engine::forwarder::resets::RevocationTrigger;
+use crate::engine::forwarder::revocation::RevocationTrigger;
 use crate::engine::{BATCH_MAX, Forwarder, ShardState, hot_flag};
 use crate::names::RuleId;
 use crate::session::EndReason;
@@ -53,6 +53,13 @@ impl RuleHits {
             *last_hit_ms = now.0;
         }
     }
+
+    /// Counts a rule hit for a first packet, unless the packet was blocklisted.
+    pub(in crate::engine) fn count_decision(&mut self, decision: &PolicyDecision, now: Now) {
+        if !decision.is_address_blocked {
+            self.record_hit(decision.rule, now);
+        }
+    }
 }
 
 impl Forwarder {
@@ -71,28 +78,20 @@ impl Forwarder {
             .flatten()
     }
 
-    /// Counts a rule hit for a first packet, unless the packet was blocklisted.
-    pub(in crate::engine) fn count_rule_hit(&mut self, decision: &PolicyDecision, now: Now) {
-        if !decision.is_address_blocked {
-            self.rule_hits.record_hit(decision.rule, now);
-        }
-    }
-
     /// Re-evaluates a live session on receipt of a packet, and applies the rule and timeout of the active
     /// policy (F7). Returns false if the session is no longer permitted. The session is then revoked, unless
     /// a peer owns it or the denial may not last.
     pub(in crate::engine) fn reevaluate_on_packet(&mut self, state: &mut ShardState, slot: SlotId) -> bool {
         let decision = match state.evaluator().policy_decision(slot) {
             Some(decision) if decision.action == Action::Permit => decision,
-            _ if state.awaits_interface_address(slot) => return false,
+            _ if state.replica_reader().awaits_interface_address(slot) => return false,
             _ if state.evaluator().is_kept_despite_denial(slot) => {
                 // Keep the session from ageing out: both endpoints are alive and will retry.
                 state.sessions.restart_idle_timer(slot, state.clock.wrapping_ms_u32());
                 return false;
             }
             denial => {
-                self.transmitter().revoke_session(
-                    state,
+                self.resetter(state).revoke_session(
                     slot,
                     denial.map_or(Action::Deny, |decision| decision.action),
                     RevocationTrigger::Packet,
@@ -146,7 +145,7 @@ impl Forwarder {
             let (shared, unshared): (ArrayVec<SlotId, BATCH_MAX>, ArrayVec<SlotId, BATCH_MAX>) =
                 slots.iter().copied().partition(|slot| state.sessions.is_shared_with_peer(*slot));
             unshared.into_iter().for_each(|slot| state.ending().end_session(slot, EndReason::Denied));
-            shared.into_iter().for_each(|slot| state.mark_evaluated_without_packet(slot));
+            shared.into_iter().for_each(|slot| state.settings().mark_evaluated_without_packet(slot));
             return;
         };
         let (policy, now): (&Policy, Now) = (policy.for_existing_sessions(), state.clock);
@@ -159,7 +158,7 @@ impl Forwarder {
             let decision = policy.search(input.flow(), position, input.timed_rules());
             let decision = state.evaluator().reject_if_nat_invalid(*slot, decision);
             if decision.action == Action::Permit {
-                state.mark_evaluated_without_packet(*slot);
+                state.settings().mark_evaluated_without_packet(*slot);
                 state.settings().assign_limit(*slot, decision.limit);
                 state.nat.register_full_cone(&mut state.sessions, *slot);
                 state.apply_replication_setting(*slot, &decision);
@@ -168,13 +167,13 @@ impl Forwarder {
                 // Each packet is still evaluated. The sweep revisits the session once the policy is confirmed
                 // or rolled back. If the time denies the session, its old stamp must still tell whether an edge did.
                 if !state.evaluator().is_denied_by_time(*slot) {
-                    state.mark_evaluated_without_packet(*slot);
+                    state.settings().mark_evaluated_without_packet(*slot);
                 }
             } else {
                 // A session that a peer owns stops forwarding here, but only the owner, which may be at
                 // another revision, ends it. Every sweep pass revisits the session, because this node may
                 // become the owner.
-                self.transmitter().revoke_session(state, *slot, decision.action, RevocationTrigger::Sweep);
+                self.resetter(state).revoke_session(*slot, decision.action, RevocationTrigger::Sweep);
             }
         }
     }

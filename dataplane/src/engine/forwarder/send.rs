@@ -5,7 +5,7 @@ use super::prefix_nat::apply_prefix_translation;
 use crate::drops::DropReason;
 use crate::engine::packet_context::PacketContext;
 use crate::engine::translation::Translation;
-use crate::engine::{Frame, ShardState, Verdict};
+use crate::engine::{Forwarder, Frame, ShardState, Verdict};
 use crate::packet::build::{self, IcmpErrorKind};
 use crate::packet::rewrite::NatRewrite;
 use crate::packet::{self, L4, Packet};
@@ -21,53 +21,42 @@ impl Transmitter<'_> {
     /// NAT.
     pub(super) fn forward_packet<F: Frame>(
         &mut self,
-        state: &mut ShardState,
         frame: &mut F,
         ctx: &PacketContext,
         (slot, direction): (SlotId, Direction),
         egress: &Egress,
         nat_rewrite: Option<&NatRewrite>,
+        clamped_mss: Option<u16>,
     ) -> Verdict {
         packet::rewrite::prepare_for_next_hop(frame.data_mut(), &ctx.packet, egress.src_mac, egress.dst_mac);
-        if let L4::Tcp(segment) = &ctx.packet.l4_info
-            && let Some(mss) = segment.mss
-            && let Some(max_mss) = mss_limit(state, ctx, (slot, direction), egress).filter(|it| *it < mss)
-        {
+        if let (Some(max_mss), L4::Tcp(segment)) = (clamped_mss, &ctx.packet.l4_info) {
             packet::rewrite::clamp_mss(frame.data_mut(), &ctx.packet, segment, max_mss);
-            // The session shows the value that the receiver saw.
-            state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = max_mss;
         }
         if let Some(rewrite) = nat_rewrite.filter(|it| it.tuple.dst.is_v4() != ctx.packet.is_v4) {
-            return self.send_translated(state, frame.data_mut(), &ctx.packet, egress, rewrite);
+            return self.send_translated(frame.data_mut(), &ctx.packet, egress, rewrite);
         }
         // The gateway's node finds the session by the original headers, and translates them itself.
         if !egress.is_relay {
             if let Some(nat_rewrite) = nat_rewrite {
                 packet::rewrite::apply_nat(frame.data_mut(), &ctx.packet, nat_rewrite);
             }
-            apply_prefix_translation(state, frame, ctx, slot, direction);
+            apply_prefix_translation(&self.shard, frame, ctx, slot, direction);
         }
         if ctx.exceeds_mtu(egress) {
-            let verdict = self.send_fragments(state, frame.data(), &ctx.packet, egress);
+            let verdict = self.send_fragments(frame.data(), &ctx.packet, egress);
             if verdict != Verdict::Consumed {
                 return verdict;
             }
         }
-        state.counters.forwarded_packets += 1;
-        state.counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
+        self.shard.counters.forwarded_packets += 1;
+        self.shard.counters.forwarded_bytes += u64::from(ctx.packet.ip_len());
         if ctx.exceeds_mtu(egress) { Verdict::Consumed } else { Verdict::Transmit(egress.port) }
     }
 
     /// Fragments an IPv4 packet that is already rewritten for egress, and queues the fragments in the outbox
     /// (RFC 791 section 3.2).
-    pub(super) fn send_fragments(
-        &mut self,
-        state: &mut ShardState,
-        data: &[u8],
-        packet: &Packet,
-        egress: &Egress,
-    ) -> Verdict {
-        state.counters.packets_fragmented += 1;
+    pub(super) fn send_fragments(&mut self, data: &[u8], packet: &Packet, egress: &Egress) -> Verdict {
+        self.shard.counters.packets_fragmented += 1;
         let mtu = u16::try_from(egress.mtu).unwrap_or(u16::MAX);
         let Some(mut fragments) = build::ipv4_fragments(data, packet, mtu) else {
             return Verdict::Drop(DropReason::TooBig);
@@ -79,39 +68,61 @@ impl Transmitter<'_> {
         Verdict::Consumed
     }
 
-    /// Sends an ICMP error and returns a drop verdict if the packet exceeds the egress MTU and must not be
-    /// fragmented (RFC 1191, RFC 8201). Otherwise returns `None`.
+    /// Sends an ICMP error and fails with a drop verdict if the TTL or hop limit expires here (RFC 1812 section 5.3.1,
+    /// RFC 4443 section 3.3), or if the packet exceeds the egress MTU and must not be fragmented (RFC 1191, RFC 8201).
     #[inline(always)]
-    pub(super) fn reject_if_too_big(
+    pub(super) fn check_ttl_and_mtu(
         &mut self,
-        state: &mut ShardState,
         data: &[u8],
         ctx: &PacketContext,
         egress: &Egress,
         translation: Translation,
         now: Now,
-    ) -> Option<Verdict> {
-        let mtu: u32 = translation.mtu_to_report(&ctx.packet, egress.mtu)?;
-        let kind = IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
-        self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, kind, now);
-        Some(Verdict::Drop(DropReason::TooBig))
+    ) -> Result<(), Verdict> {
+        let (kind, reason) = if ctx.packet.ttl <= 1 {
+            (IcmpErrorKind::TimeExceeded, DropReason::TtlExpired)
+        } else if let Some(mtu) = translation.mtu_to_report(&ctx.packet, egress.mtu) {
+            (
+                IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) },
+                DropReason::TooBig,
+            )
+        } else {
+            return Ok(());
+        };
+        self.send_icmp_error(data, &ctx.packet, ctx.ingress_port, kind, now);
+        Err(Verdict::Drop(reason))
     }
+}
 
-    /// Sends ICMP Time Exceeded and returns a drop verdict if the TTL or hop limit expires here (RFC 1812
-    /// section 5.3.1, RFC 4443 section 3.3). Otherwise returns `None`.
-    #[inline]
-    pub(super) fn reject_if_ttl_expired(
+impl Forwarder {
+    /// Forwards a packet of a session, with the session's NAT and the MSS clamp of its path.
+    #[inline(always)]
+    pub(super) fn forward_in_session<F: Frame>(
         &mut self,
         state: &mut ShardState,
-        data: &[u8],
+        frame: &mut F,
         ctx: &PacketContext,
-        now: Now,
-    ) -> Option<Verdict> {
-        if ctx.packet.ttl > 1 {
-            return None;
+        (slot, direction): (SlotId, Direction),
+        egress: &Egress,
+    ) -> Verdict {
+        let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, direction);
+        let mut clamped_mss = None;
+        if let L4::Tcp(segment) = &ctx.packet.l4_info
+            && let Some(mss) = segment.mss
+            && let Some(max_mss) = mss_limit(state, ctx, (slot, direction), egress).filter(|it| *it < mss)
+        {
+            // The session shows the value that the receiver saw.
+            state.sessions.cold_mut(slot).tracking_by_direction[direction].mss = max_mss;
+            clamped_mss = Some(max_mss);
         }
-        self.send_icmp_error(state, data, &ctx.packet, ctx.ingress_port, IcmpErrorKind::TimeExceeded, now);
-        Some(Verdict::Drop(DropReason::TtlExpired))
+        self.transmitter(state).forward_packet(
+            frame,
+            ctx,
+            (slot, direction),
+            egress,
+            nat_rewrite.as_ref(),
+            clamped_mss,
+        )
     }
 }
 

@@ -1,6 +1,5 @@
 //! Handles the first packet of a flow: acts on the decision of `new_flow`, and creates the session.
 
-use crate::addr::Addr;
 use crate::drops::DropReason;
 use crate::engine::alg::PinholeMatch;
 use crate::engine::egress::{EgressError, egress_for_route};
@@ -57,7 +56,7 @@ impl Forwarder {
         if self.accept_challenge_response(state, ctx, now) {
             return Verdict::Consumed;
         }
-        let dnat_destination = state.new_flow_dnat_destination(ctx, now);
+        let dnat_destination = state.evaluator().new_flow_dnat_destination(ctx, now);
         if (state.nat.may_be_unreplicated_nat_reply(&state.routes, ctx, dnat_destination.as_ref())
             || dnat_destination.is_none() && self.may_be_unreplicated_prefix_reply(state, ctx))
             && self.try_park(state, frame, ctx, DropReason::NatMismatch, now)
@@ -94,12 +93,9 @@ impl Forwarder {
                 Some(ReversePathDrop { at: now, received, real, ingress_port });
         }
         match refusal {
-            Refusal::NatAddress => {
-                self.transmitter().drop_unmatched_nat_packet(state, frame.data(), ctx, now)
-            }
+            Refusal::NatAddress => self.drop_unmatched_nat_packet(state, frame.data(), ctx, now),
             Refusal::CannotOpen(_) => self.handle_sessionless_packet(state, frame, ctx, reason, now),
-            Refusal::Unroutable(_) => self.transmitter().handle_egress_error(
-                state,
+            Refusal::Unroutable(_) => self.transmitter(state).handle_egress_error(
                 frame.data(),
                 ctx,
                 &ctx.route_key(),
@@ -113,7 +109,7 @@ impl Forwarder {
                 self.report_denial(state, frame.data(), ctx, decision, target, now)
             }
             Refusal::Nat64(refusal) if self.decider().may_answer_refusal(state, ctx, refusal) => {
-                self.transmitter().send_reset_or_unreachable(state, frame.data(), ctx, now);
+                self.transmitter(state).send_reset_or_unreachable(frame.data(), ctx, now);
                 Verdict::Drop(reason)
             }
             Refusal::VirtualAddress | Refusal::Nat64(_) | Refusal::Silent(_) => Verdict::Drop(reason),
@@ -131,84 +127,37 @@ impl Forwarder {
         replaced_session_slot: Option<SlotId>,
         now: Now,
     ) -> Result<AdmittedFlow, Verdict> {
-        let addressed: Addr = ctx.addressed(frame.data());
-        let permitted: PermittedFlow =
-            match self.decider().decide_new_flow(state, ctx, addressed, now, |_| {}) {
-                Ok(permitted) => permitted,
-                Err(refusal) => {
-                    return Err(self
-                        .virtual_addresses
-                        .answer_virtual_address_ping(&mut state.on_link(), frame, ctx, now)
-                        .unwrap_or_else(|| {
-                            self.refuse_first_packet(
-                                state,
-                                frame,
-                                ctx,
-                                refusal,
-                                replaced_session_slot.is_none(),
-                                now,
-                            )
-                        }));
-                }
-            };
-        let nat_params: NatFlowParams = NatFlowParams::new(&permitted, replaced_session_slot);
+        let addressed = ctx.addressed(frame.data());
+        let permitted =
+            self.decider().decide_new_flow(state, ctx, addressed, now, |_| {}).map_err(|refusal| {
+                let may_park = replaced_session_slot.is_none();
+                self.virtual_addresses
+                    .answer_virtual_address_ping(&mut state.on_link(), frame, ctx, now)
+                    .unwrap_or_else(|| self.refuse_first_packet(state, frame, ctx, refusal, may_park, now))
+            })?;
+        let nat_params = NatFlowParams::new(&permitted, replaced_session_slot);
         let PermittedFlow { route, hop, source_scope, decision, pinhole_match } = permitted;
-        let flow: NewFlow = NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision };
+        let (flow, data) = (NewFlow { from_zone: ctx.zone, tuple: ctx.tuple, decision }, frame.data());
         // The answer to a challenge is recognised only if its tuple has no session. An FTP data connection
         // needs no challenge, because its control connection has proved the address.
         if replaced_session_slot.is_none()
             && pinhole_match.is_none()
-            && let Some(reason) = self.challenge_syn_if_flooded(state, frame.data(), ctx, &flow, now)
+            && let Some(reason) = self.challenge_syn_if_flooded(state, data, ctx, &flow, now)
         {
             return Err(Verdict::Drop(reason));
         }
-        let (egress_id, egress) = match egress_for_route(&state.routes, route) {
-            Ok(resolved) => resolved,
-            Err(error) => {
-                return Err(self.transmitter().handle_egress_error(
-                    state,
-                    frame.data(),
-                    ctx,
-                    &ctx.route_key(),
-                    error,
-                    now,
-                ));
-            }
-        };
-        if let Some(verdict) = self.transmitter().reject_if_ttl_expired(state, frame.data(), ctx, now) {
-            return Err(verdict);
-        }
-        let translation = Translation::of_flow(&ctx.tuple);
-        if let Some(verdict) =
-            self.transmitter().reject_if_too_big(state, frame.data(), ctx, &egress, translation, now)
-        {
-            return Err(verdict);
-        }
+        let (egress_id, egress) = egress_for_route(&state.routes, route).map_err(|error| {
+            self.transmitter(state).handle_egress_error(data, ctx, &ctx.route_key(), error, now)
+        })?;
+        self.transmitter(state).check_ttl_and_mtu(
+            data,
+            ctx,
+            &egress,
+            Translation::of_flow(&ctx.tuple),
+            now,
+        )?;
         state.admission().admit_session(&flow, replaced_session_slot).map_err(Verdict::Drop)?;
-        let nat_reservation =
-            match self.nat_selector().allocate_nat_tuple(state, ctx, &flow, &nat_params, now) {
-                Ok(reservation) => reservation,
-                Err(reason) => {
-                    if reason == DropReason::NatPortsExhausted {
-                        state.admission().report_limit_hit(LimitHit::new(
-                            LimitKind::NatPortsExhausted,
-                            &flow,
-                            0,
-                            0,
-                        ));
-                        // Tell the sender that no NAT port is available (RFC 5508, REQ-8).
-                        self.transmitter().send_icmp_error(
-                            state,
-                            frame.data(),
-                            &ctx.packet,
-                            ctx.ingress_port,
-                            IcmpErrorKind::AdminProhibited,
-                            now,
-                        );
-                    }
-                    return Err(Verdict::Drop(reason));
-                }
-            };
+        let nat_reservation = self.reserve_nat_tuple(state, data, ctx, &flow, &nat_params, now)?;
         let nat_tuple = nat_reservation.as_ref().map(NatReservation::tuple);
         if new_flow_requires_ipsec(state, ctx, addressed, &hop, nat_tuple) {
             nat_reservation.iter().for_each(|reservation| state.nat.cancel_nat_reservation(reservation));
@@ -224,6 +173,34 @@ impl Forwarder {
             nat_reservation,
             replaced_session_slot,
         })
+    }
+
+    /// Reserves the flow's NAT tuple, if it needs one. Tells the sender if no port is available (RFC 5508, REQ-8).
+    #[inline(always)]
+    fn reserve_nat_tuple(
+        &mut self,
+        state: &mut ShardState,
+        data: &[u8],
+        ctx: &PacketContext,
+        flow: &NewFlow,
+        params: &NatFlowParams,
+        now: Now,
+    ) -> Result<Option<NatReservation>, Verdict> {
+        self.nat_selector().allocate_nat_tuple(&mut state.admission(), ctx, flow, params, now).map_err(
+            |reason| {
+                if reason == DropReason::NatPortsExhausted {
+                    state.admission().report_limit_hit(LimitHit::new(
+                        LimitKind::NatPortsExhausted,
+                        flow,
+                        0,
+                        0,
+                    ));
+                    let kind = IcmpErrorKind::AdminProhibited;
+                    self.transmitter(state).send_icmp_error(data, &ctx.packet, ctx.ingress_port, kind, now);
+                }
+                Verdict::Drop(reason)
+            },
+        )
     }
 
     /// Creates and logs the session of an admitted flow. Then forwards the first packet, or holds it until
@@ -267,10 +244,10 @@ impl Forwarder {
         state.nat.protect_original_tuple(&mut state.sessions, slot);
         state.path_follower().store_path(slot, path, matches!(path.uplink, SessionUplink::Outbound { .. }));
         state.settings().assign_limit(slot, decision.limit);
-        if pinhole_match.is_some_and(|pinhole_match| !state.consume_pinhole(slot, &pinhole_match)) {
+        if pinhole_match.is_some_and(|pinhole_match| !state.ending().consume_pinhole(slot, &pinhole_match)) {
             return Verdict::Drop(DropReason::PolicyDefault);
         }
-        self.count_rule_hit(&decision, now);
+        self.rule_hits.count_decision(&decision, now);
         state.replication.log_new_session(
             &state.sessions,
             &mut state.counters.replication,
@@ -293,15 +270,7 @@ impl Forwarder {
         if !state.tracker().police_counted_packet(slot, Direction::Original, ctx) {
             return Verdict::Drop(DropReason::BandwidthLimit);
         }
-        let nat_rewrite = state.nat.nat_rewrite(&state.sessions, slot, Direction::Original);
-        self.transmitter().forward_packet(
-            state,
-            frame,
-            ctx,
-            (slot, Direction::Original),
-            &egress,
-            nat_rewrite.as_ref(),
-        )
+        self.forward_in_session(state, frame, ctx, (slot, Direction::Original), &egress)
     }
 
     /// Counts the rule hit for a denied packet, and logs and answers the packet as configured.
@@ -317,9 +286,13 @@ impl Forwarder {
         let (FirstPacketEgress { to_zone, out_port }, reason) =
             (target, Refusal::Denied(decision, target).drop_reason());
         if decision.action == Action::Reject && (is_opening_packet(ctx) || may_reject_sessionless(state)) {
-            self.reject_first_packet(state, data, ctx, now);
+            self.transmitter(state).send_reset_or_unreachable(data, ctx, now);
+            // J1: a mid-stream segment also resets its receiver.
+            if !is_opening_packet(ctx) {
+                _ = self.send_reset_to_receiver(state, ctx, now);
+            }
         }
-        self.count_rule_hit(&decision, now);
+        self.rule_hits.count_decision(&decision, now);
         self.recent_drops.set_pending_policy_denial(ctx, to_zone, out_port, &decision, reason);
         let tuple_hash = || {
             let (key, is_low_to_high) = ctx.packet.tuple.key_and_forward_flag();

@@ -108,7 +108,7 @@ impl Forwarder {
             proto::TCP if policy.tcp().syn_check && !policy.tcp().has_unchecked_rules => return false,
             protocol => protocol == proto::TCP && policy.tcp().syn_check,
         };
-        if self.is_active_for_all_groups(state)
+        if self.virtual_addresses.is_active_for_all_groups(state.policy.as_deref(), state.clock)
             && !self.virtual_addresses.are_hosts_shared_on(egress_port)
             && self.is_reply_sent_to_active_node(state, slot, egress_port)
         {

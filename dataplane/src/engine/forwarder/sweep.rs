@@ -47,7 +47,8 @@ impl Forwarder {
         self.advance_uplink_loss_scan(state, elapsed_ms);
         self.unreachable_ports.end_unused_sessions(state);
         if elapsed_ms > 0 {
-            state.reset_queue.is_node_active = self.is_active_for_all_groups(state);
+            state.reset_queue.is_node_active =
+                self.virtual_addresses.is_active_for_all_groups(state.policy.as_deref(), state.clock);
             state.reset_queue.is_active_for_any_group = state.policy().is_some_and(|policy| {
                 policy.has_timed_rules()
                     && policy.groups().iter().any(|it| self.virtual_addresses.is_active_for_group(it.id, now))

@@ -47,7 +47,9 @@ impl Forwarder {
         let zone_name: &str = &state.policy.as_ref()?.find_zone(ctx.zone)?.name;
         let cookie: u32 = self.syn_cookie_secret.cookie(zone_name, &ctx.packet.tuple);
         let syn_tuple = match ctx.is_prefix_translated {
-            true => super::error_replies::parse_without_undoing_nat(state, data, ctx.ingress_port)?.tuple,
+            true => {
+                super::error_replies::parse_without_undoing_nat(&state.routes, data, ctx.ingress_port)?.tuple
+            }
             false => ctx.packet.tuple,
         };
         let (own_mac, sender_mac) = reply_src_and_dst_macs(&state.routes, data, ctx.ingress_port)?;

@@ -53,7 +53,7 @@ impl Forwarder {
         if has_session(state, &ctx, now) || self.decider().is_new_flow_permitted(state, data, &ctx, now) {
             let kind: IcmpErrorKind =
                 IcmpErrorKind::FragmentationNeeded { mtu: u16::try_from(mtu).unwrap_or(u16::MAX) };
-            self.transmitter().send_icmp_error(state, data, &packet, port, kind, now);
+            self.transmitter(state).send_icmp_error(data, &packet, port, kind, now);
         }
         Verdict::Drop(DropReason::TooBig)
     }
@@ -63,6 +63,7 @@ impl FlowDecider<'_> {
     /// Returns true if the packet's flow has a route, and the policy permits it as a new flow.
     fn is_new_flow_permitted(&self, state: &ShardState, data: &[u8], ctx: &PacketContext, now: Now) -> bool {
         let dnat_ctx: Option<PacketContext> = state
+            .evaluator()
             .new_flow_dnat_destination(ctx, now)
             .map(|destination| ctx.with_dnat_tuple(destination.tuple));
         let ctx: &PacketContext = dnat_ctx.as_ref().unwrap_or(ctx);

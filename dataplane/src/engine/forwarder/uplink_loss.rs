@@ -4,7 +4,7 @@
 //! A session with traffic is found by its next packet. Idle translated sessions are found by a table scan,
 //! which runs after each related routing change and is repeated while any session is waiting for its path.
 
-use super::resets::RevocationTrigger;
+use super::revocation::RevocationTrigger;
 use crate::addr::{Addr, proto};
 use crate::drops::DropReason;
 use crate::engine::packet_context::{PacketContext, is_opening_packet};
@@ -175,7 +175,7 @@ impl Forwarder {
         let connection_state: State = State::from_u8(state.sessions.hot(slot).connection_state);
         let needs_reset: bool =
             matches!(connection_state, State::SynReceived | State::Established | State::HalfClosed);
-        if needs_reset && !self.transmitter().reset_both_endpoints(state, slot, trigger) {
+        if needs_reset && !self.resetter(state).reset_both_endpoints(slot, trigger) {
             return false;
         }
         let claim = state.ownership().uplink_loss_claim(slot);

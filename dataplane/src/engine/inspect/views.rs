@@ -2,8 +2,7 @@
 //! and each call scans a bounded number of slots.
 
 use crate::addr::{Addr, Tuple, proto};
-use crate::engine::ShardState;
-use crate::engine::inspect::filter::{ChildSessionFilter, SessionFilter};
+use crate::engine::inspect::filter::SessionFilter;
 use crate::engine::limits::BandwidthUsage;
 use crate::engine::path::UPLINK_LOST;
 use crate::engine::state::borrowers::Inspector;
@@ -136,30 +135,32 @@ pub struct TableSummary {
     pub is_unreserved_capacity_full: bool,
 }
 
-/// Session counts from a table scan (J11). Every session that matches the filter is counted in exactly one of
-/// `valid`, `pending`, `invalidated` and `denied`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SessionCounts {
-    /// Live sessions by state.
-    pub by_state: [u64; State::ALL.len()],
-    /// Live sessions by protocol number.
-    pub by_protocol: [u64; 256],
-    /// Live sessions that are neither pending nor denied.
-    pub valid_sessions: u64,
-    /// TCP sessions whose handshake is not complete.
-    pub tcp_handshake_incomplete: u64,
-    /// Expired sessions that the sweep has not removed yet. They match no packets.
-    pub expired_unswept: u64,
-    /// Live sessions of multicast streams (templates). These are also included in the other counts.
-    pub multicast_sessions: u64,
-    /// Sessions that the active policy no longer permits and that have not been ended yet. Their next packet
-    /// is dropped.
-    pub denied_awaiting_removal: u64,
-    /// Live sessions that are excluded from replication. The cause is usually the policy, but a drill's dummy
-    /// sessions and the FTP data connections of a standalone node also count.
-    pub local_only: u64,
-    /// Live sessions that are not replicated yet because they are younger than `min_age_s`.
-    pub below_min_age: u64,
+crate::counters! {
+    /// Session counts from a table scan (J11). Every session that matches the filter is counted in exactly one of
+    /// `valid`, `pending`, `invalidated` and `denied`.
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct SessionCounts {
+        /// Live sessions by state.
+        pub by_state: [u64; State::ALL.len()],
+        /// Live sessions by protocol number.
+        pub by_protocol: [u64; 256],
+        /// Live sessions that are neither pending nor denied.
+        pub valid_sessions: u64,
+        /// TCP sessions whose handshake is not complete.
+        pub tcp_handshake_incomplete: u64,
+        /// Expired sessions that the sweep has not removed yet. They match no packets.
+        pub expired_unswept: u64,
+        /// Live sessions of multicast streams (templates). These are also included in the other counts.
+        pub multicast_sessions: u64,
+        /// Sessions that the active policy no longer permits and that have not been ended yet. Their next packet
+        /// is dropped.
+        pub denied_awaiting_removal: u64,
+        /// Live sessions that are excluded from replication. The cause is usually the policy, but a drill's dummy
+        /// sessions and the FTP data connections of a standalone node also count.
+        pub local_only: u64,
+        /// Live sessions that are not replicated yet because they are younger than `min_age_s`.
+        pub below_min_age: u64,
+    }
 }
 
 impl Default for SessionCounts {
@@ -182,29 +183,6 @@ impl SessionCounts {
     /// Returns the number of live sessions, which excludes `invalidated`.
     pub fn live_count(&self) -> u64 {
         self.valid_sessions + self.tcp_handshake_incomplete + self.denied_awaiting_removal
-    }
-
-    /// Adds the counts from another scan.
-    pub fn add(&mut self, other: &SessionCounts) {
-        let SessionCounts {
-            by_state,
-            by_protocol,
-            valid_sessions,
-            tcp_handshake_incomplete,
-            expired_unswept,
-            multicast_sessions,
-            denied_awaiting_removal,
-            ..
-        } = other;
-        self.local_only += other.local_only;
-        self.below_min_age += other.below_min_age;
-        self.by_state.iter_mut().zip(by_state).for_each(|(a, b)| *a += b);
-        self.by_protocol.iter_mut().zip(by_protocol).for_each(|(a, b)| *a += b);
-        self.valid_sessions += valid_sessions;
-        self.tcp_handshake_incomplete += tcp_handshake_incomplete;
-        self.expired_unswept += expired_unswept;
-        self.multicast_sessions += multicast_sessions;
-        self.denied_awaiting_removal += denied_awaiting_removal;
     }
 }
 
@@ -281,7 +259,12 @@ impl Inspector<'_> {
         self.replication.stored_deletion(id, now).map(|deletion| deletion.reason)
     }
 
-    pub(super) fn is_live_and_matches_filter(&self, slot: SlotId, filter: &SessionFilter, now: Now) -> bool {
+    pub(in crate::engine) fn is_live_and_matches_filter(
+        &self,
+        slot: SlotId,
+        filter: &SessionFilter,
+        now: Now,
+    ) -> bool {
         self.sessions.hot(slot).in_use()
             && !self.sessions.is_expired(slot, now)
             && self.matches_filter(slot, filter, now)
@@ -405,50 +388,5 @@ impl Inspector<'_> {
             RouteResolution::Routed { port, .. } => Some(port),
             RouteResolution::Drop(_) => None,
         }
-    }
-}
-
-impl ShardState {
-    /// Ends the matching live sessions that this node owns in up to `scan_max` slots from `cursor` (J10).
-    /// Their FTP data connections end shortly afterwards, unless the filter has `ChildSessionFilter::Excluded`.
-    /// Returns the next cursor (`None` at the end of the table) and the number of sessions cleared.
-    /// `session clear` uses [`Forwarder::clear_sessions`](crate::engine::Forwarder::clear_sessions) instead.
-    pub fn clear_sessions_without_resets(
-        &mut self,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-    ) -> (Option<u32>, u32) {
-        self.clear_sessions_after(cursor, scan_max, filter, now, &mut |_, _| true)
-    }
-
-    /// Calls `prepare` before it clears each session. If that returns false, the next cursor is the session's slot.
-    pub(in crate::engine) fn clear_sessions_after(
-        &mut self,
-        cursor: u32,
-        scan_max: u32,
-        filter: &SessionFilter,
-        now: Now,
-        prepare: &mut dyn FnMut(&mut ShardState, SlotId) -> bool,
-    ) -> (Option<u32>, u32) {
-        self.clock = now;
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-        let mut cleared = 0;
-        for slot in (cursor..end).map(SlotId) {
-            if self.inspector().is_live_and_matches_filter(slot, filter, now)
-                && self.ownership().may_revoke(slot)
-            {
-                if !prepare(self, slot) {
-                    return (Some(slot.0), cleared);
-                }
-                if filter.child_session_filter != ChildSessionFilter::Excluded {
-                    self.alg.mark_parent_cleared(&self.sessions, slot);
-                }
-                self.ending().end_session(slot, EndReason::Cleared);
-                cleared += 1;
-            }
-        }
-        (next, cleared)
     }
 }

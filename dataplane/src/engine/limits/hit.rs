@@ -16,11 +16,13 @@ pub struct NewFlow {
 }
 
 /// The kinds of limit. Each variant states the meaning of [`LimitHit::count`] and [`LimitHit::threshold`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum LimitKind {
     /// The session table is full. Both numbers are 0.
     TableFull,
     /// Only reserved slots are free. Both numbers are 0.
+    #[strum(serialize = "table_reserved")]
     TableReserve,
     /// The sessions of a source address or an IPv6 /64, and its current fair share.
     SourceShare,
@@ -35,6 +37,7 @@ pub enum LimitKind {
     /// The sessions to a destination address, and `sessions_per_destination`.
     SessionsPerDestination,
     /// The tokens that a source has used, and the `burst` of `new_per_source`.
+    #[strum(serialize = "new_per_source")]
     NewSessionRate,
     /// The unfinished handshakes to a destination address, and `syn_flood`. The SYN is challenged.
     SynFlood,

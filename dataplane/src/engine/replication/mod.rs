@@ -171,38 +171,28 @@ pub enum ApplyOutcome {
 }
 
 /// The reason for rejecting a record from a peer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum PeerRecordRefusal {
     /// The session is unknown here and was created by a third node, which is alive and will replicate the
     /// session itself. The record is deferred until then.
+    #[strum(serialize = "birth_of_another")]
     NotFromOrigin,
     /// The session ID names this node's current incarnation, which never created that session.
+    #[strum(serialize = "never_made")]
     NeverCreated,
     /// The record contains values that a correct node never sends.
+    #[strum(serialize = "absurd")]
     Implausible(&'static str),
     /// A deletion by ageing came from a node that does not own the session.
     NotOwner,
     /// The session belongs to another shard of this node.
     WrongShard,
     /// The local active policy excludes the session from replication.
+    #[strum(serialize = "not_synced")]
     ExcludedByPolicy,
     /// Replication is disabled.
     NotReplicating,
-}
-
-impl PeerRecordRefusal {
-    /// Returns the stable name used for counters.
-    pub fn name(self) -> &'static str {
-        match self {
-            PeerRecordRefusal::NotFromOrigin => "birth_of_another",
-            PeerRecordRefusal::NeverCreated => "never_made",
-            PeerRecordRefusal::Implausible(_) => "absurd",
-            PeerRecordRefusal::NotOwner => "not_owner",
-            PeerRecordRefusal::WrongShard => "wrong_shard",
-            PeerRecordRefusal::ExcludedByPolicy => "not_synced",
-            PeerRecordRefusal::NotReplicating => "not_replicating",
-        }
-    }
 }
 
 /// Replication state of one shard.

@@ -1,27 +1,21 @@
 //! Counters of sessions that expired early.
 
-/// Counts of sessions ended before their normal timeout, by aggressive ageing or by displacement.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct EarlyExpiryCounters {
-    /// Sessions ended by `aging.early_ageout`.
-    pub early_ageout: u64,
-    /// Sessions ended by aggressive ageing at a cutoff of their own (`aging.early`).
-    pub early_cutoff: u64,
-    /// Unfinished TCP handshakes that were displaced to free their slots.
-    pub half_open: u64,
-    /// Established sessions that new flows displaced (`aging.displace_idle`).
-    pub displace_idle: u64,
+crate::counters! {
+    /// Counts of sessions ended before their normal timeout, by aggressive ageing or by displacement.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+    pub struct EarlyExpiryCounters {
+        /// Sessions ended by `aging.early_ageout`.
+        pub early_ageout: u64,
+        /// Sessions ended by aggressive ageing at a cutoff of their own (`aging.early`).
+        pub early_cutoff: u64,
+        /// Unfinished TCP handshakes that were displaced to free their slots.
+        pub half_open: u64,
+        /// Established sessions that new flows displaced (`aging.displace_idle`).
+        pub displace_idle: u64,
+    }
 }
 
 impl EarlyExpiryCounters {
-    /// Adds another engine's counts.
-    pub fn add(&mut self, other: &EarlyExpiryCounters) {
-        self.early_ageout += other.early_ageout;
-        self.early_cutoff += other.early_cutoff;
-        self.half_open += other.half_open;
-        self.displace_idle += other.displace_idle;
-    }
-
     pub fn total(&self) -> u64 {
         self.early_ageout + self.early_cutoff + self.half_open + self.displace_idle
     }

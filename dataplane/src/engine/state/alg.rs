@@ -6,6 +6,9 @@ use crate::engine::alg::{
     pinhole_for_announcement,
 };
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::borrowers::Ending;
+use crate::engine::state::borrowers::Evaluator;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::names::ZoneId;
 use crate::packet::{Fragment, L4, tcp_flags};
 use crate::session::replica::PinholeRecord;
@@ -30,66 +33,8 @@ impl ShardState {
         if !self.alg.begin_maintenance_if_due(&mut self.counters.alg, now) {
             return;
         }
-        self.maintain_ftp_data_sessions();
+        self.ending().maintain_ftp_data_sessions();
         self.alg.refresh_parent_idle_timers(&mut self.sessions);
-    }
-}
-
-impl ShardState {
-    /// Returns the open pinhole that matches the first packet of a flow into zone `to`. The packet must be a
-    /// SYN between the pinhole's zones, and the policy must still permit the parent session and apply the FTP
-    /// ALG to it.
-    #[inline]
-    pub(in crate::engine) fn find_pinhole(
-        &self,
-        ctx: &PacketContext,
-        to: ZoneId,
-        now: Now,
-    ) -> Option<Box<PinholeMatch>> {
-        if self.alg.has_pinholes() { self.find_pinhole_in_table(ctx, to, now) } else { None }
-    }
-
-    #[cold]
-    fn find_pinhole_in_table(&self, ctx: &PacketContext, to: ZoneId, now: Now) -> Option<Box<PinholeMatch>> {
-        let open: OpenPinhole = self.alg.match_pinhole(&self.sessions, ctx, to, now)?;
-        let ([from, to], control_tuple) = (open.control_zones(), open.control_tuple());
-        let real = self.nat.tuple_after_dnat(&self.routes, from, control_tuple);
-        let policy = self.policy.as_ref()?.for_existing_sessions();
-        let control = Flow::translated([from, to], &control_tuple, &real);
-        // The control session may belong to another shard, so the rule that keeps it is not known.
-        let decision = [TimedRules::Active, TimedRules::OrKeeping(None)]
-            .into_iter()
-            .map(|timed_rules| policy.evaluate_with_timed_rules(control, timed_rules))
-            .find(|decision| decision.action == Action::Permit)
-            .filter(|decision| decision.is_ftp_control)?;
-        let decision = PolicyDecision { is_ftp_control: false, ..decision };
-        Some(Box::new(open.with_control_decision(decision)))
-    }
-
-    /// Marks the pinhole as used and makes the new session a child of the control session. If another
-    /// connection used the pinhole first, removes the session and returns false.
-    pub(in crate::engine) fn consume_pinhole(&mut self, slot: SlotId, pinhole_match: &PinholeMatch) -> bool {
-        if !self.alg.claim_pinhole(&mut self.sessions, &self.nat, &mut self.counters.alg, slot, pinhole_match)
-        {
-            self.counters.sessions_created -= 1;
-            self.ending().remove_local(slot);
-            return false;
-        }
-        self.settings().set_replicated(slot, pinhole_match.decision.is_replicated);
-        true
-    }
-
-    /// Publishes the last-seen times of the next batch of children, and ends children whose parent was
-    /// cleared.
-    fn maintain_ftp_data_sessions(&mut self) {
-        let local_seen_ms = |slot: SlotId| {
-            self.replication
-                .was_last_packet_local(&self.sessions, slot)
-                .then(|| self.sessions.hot(slot).last_seen_ms)
-        };
-        for slot in self.alg.publish_activity_and_find_orphans(local_seen_ms) {
-            self.ending().end_session(slot, EndReason::Cleared);
-        }
     }
 }
 
@@ -184,17 +129,78 @@ impl ShardState {
         }
     }
 
-    /// Calls `on_pinhole` for every open pinhole of a control session. Replication sends the pinholes after the
-    /// session's record.
-    pub fn for_each_open_pinhole(&self, slot: SlotId, now: Now, on_pinhole: &mut dyn FnMut(&PinholeRecord)) {
-        self.alg.visit_open_pinholes(&self.sessions, &self.nat, &self.routes, slot, now, on_pinhole);
-    }
-
     /// Opens a pinhole received from a peer. The control session is checked against the policy when the data
     /// connection arrives.
     pub fn apply_peer_pinhole(&mut self, record: &PinholeRecord, now: Now) {
         if self.replication.is_enabled() {
             self.alg.open_pinhole_from_peer(&self.sessions, &self.nat, &self.routes, record, now);
         }
+    }
+}
+
+impl ReplicaReader<'_> {
+    /// Calls `on_pinhole` for every open pinhole of a control session. Replication sends the pinholes after the
+    /// session's record.
+    pub fn for_each_open_pinhole(&self, slot: SlotId, now: Now, on_pinhole: &mut dyn FnMut(&PinholeRecord)) {
+        self.alg.visit_open_pinholes(self.sessions, self.nat, self.routes, slot, now, on_pinhole);
+    }
+}
+
+impl Ending<'_> {
+    /// Publishes the last-seen times of the next batch of children, and ends children whose parent was
+    /// cleared.
+    fn maintain_ftp_data_sessions(&mut self) {
+        let local_seen_ms = |slot: SlotId| {
+            self.replication
+                .was_last_packet_local(self.sessions, slot)
+                .then(|| self.sessions.hot(slot).last_seen_ms)
+        };
+        for slot in self.alg.publish_activity_and_find_orphans(local_seen_ms) {
+            self.end_session(slot, EndReason::Cleared);
+        }
+    }
+
+    /// Marks the pinhole as used and makes the new session a child of the control session. If another
+    /// connection used the pinhole first, removes the session and returns false.
+    pub(in crate::engine) fn consume_pinhole(&mut self, slot: SlotId, pinhole_match: &PinholeMatch) -> bool {
+        if !self.alg.claim_pinhole(self.sessions, self.nat, &mut self.counters.alg, slot, pinhole_match) {
+            self.counters.sessions_created -= 1;
+            self.remove_local(slot);
+            return false;
+        }
+        self.settings().set_replicated(slot, pinhole_match.decision.is_replicated);
+        true
+    }
+}
+
+impl Evaluator<'_> {
+    /// Returns the open pinhole that matches the first packet of a flow into zone `to`. The packet must be a
+    /// SYN between the pinhole's zones, and the policy must still permit the parent session and apply the FTP
+    /// ALG to it.
+    #[inline]
+    pub(in crate::engine) fn find_pinhole(
+        &self,
+        ctx: &PacketContext,
+        to: ZoneId,
+        now: Now,
+    ) -> Option<Box<PinholeMatch>> {
+        if self.alg.has_pinholes() { self.find_pinhole_in_table(ctx, to, now) } else { None }
+    }
+
+    #[cold]
+    fn find_pinhole_in_table(&self, ctx: &PacketContext, to: ZoneId, now: Now) -> Option<Box<PinholeMatch>> {
+        let open: OpenPinhole = self.alg.match_pinhole(self.sessions, ctx, to, now)?;
+        let ([from, to], control_tuple) = (open.control_zones(), open.control_tuple());
+        let real = self.nat.tuple_after_dnat(self.routes, from, control_tuple);
+        let policy = self.policy.as_ref()?.for_existing_sessions();
+        let control = Flow::translated([from, to], &control_tuple, &real);
+        // The control session may belong to another shard, so the rule that keeps it is not known.
+        let decision = [TimedRules::Active, TimedRules::OrKeeping(None)]
+            .into_iter()
+            .map(|timed_rules| policy.evaluate_with_timed_rules(control, timed_rules))
+            .find(|decision| decision.action == Action::Permit)
+            .filter(|decision| decision.is_ftp_control)?;
+        let decision = PolicyDecision { is_ftp_control: false, ..decision };
+        Some(Box::new(open.with_control_decision(decision)))
     }
 }

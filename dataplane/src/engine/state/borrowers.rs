@@ -60,7 +60,7 @@ macro_rules! borrower {
 }
 
 borrower! {
-    /// Tells which node decides about a session (`ownership`).
+    /// Tells which node decides about a session (`ownership`, `replica`).
     pub(in crate::engine) struct Ownership {
         reads {
             sessions: Sessions, replication: Replication, cluster_view: Option<Arc<ClusterLivenessView>>,
@@ -68,11 +68,12 @@ borrower! {
         }
     }
     fn ownership() on ShardState, SessionSettings<'_>, Ending<'_>, Tracker<'_>, LimitCheck<'_>, Admission<'_>,
-        Offloader<'_>, ReplicaApplier<'_>, Inspector<'_>
+        Offloader<'_>, ReplicaReader<'_>, ReplicaApplier<'_>, Inspector<'_>
 }
 
 borrower! {
-    /// Evaluates live sessions against the policy (`evaluate`, `multicast`).
+    /// Evaluates live sessions against the policy, and finds the pinhole or port forward of a new flow (`evaluate`,
+    /// `multicast`, `alg`, `nat`).
     pub(in crate::engine) struct Evaluator {
         reads {
             sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication,
@@ -108,17 +109,43 @@ borrower! {
 }
 
 borrower! {
-    /// What the code for virtual addresses may use. It excludes the sessions (`forwarder::virtual_addresses`).
+    /// What the code for virtual addresses and neighbours may use. It excludes the sessions
+    /// (`forwarder::virtual_addresses`, `forwarder::egress`).
     pub(in crate::engine) struct OnLink {
         writes { counters: EngineCounters, events: EventQueue }
         reads { routes: RouteSnapshot, policy: Option<Arc<Policy>>, config: EngineConfig }
         copies { clock: Now }
     }
-    fn on_link() on ShardState
+    fn on_link() on ShardState, Outgoing<'_>, Ending<'_>
 }
 
 borrower! {
-    /// Updates a session's timeout class, limit counts and flags (`settings`).
+    /// What the forwarder's `Transmitter` may use. It cannot modify a session.
+    pub(in crate::engine) struct Outgoing {
+        writes { counters: EngineCounters, events: EventQueue }
+        reads {
+            sessions: Sessions, nat: NatState, routes: RouteSnapshot, policy: Option<Arc<Policy>>,
+            config: EngineConfig,
+        }
+        copies { clock: Now }
+    }
+    fn outgoing() on ShardState
+}
+
+borrower! {
+    /// What the forwarder's `NatSelector` may use, unless it must displace a session.
+    #[derive(Clone, Copy)]
+    pub(in crate::engine) struct NatView {
+        reads {
+            sessions: Sessions, nat: NatState, routes: RouteSnapshot,
+            cluster_view: Option<Arc<ClusterLivenessView>>,
+        }
+    }
+    fn nat_view() on ShardState, LimitCheck<'_>, Admission<'_>
+}
+
+borrower! {
+    /// Updates a session's timeout class, limit counts and flags (`settings`, `evaluate`).
     pub(in crate::engine) struct SessionSettings {
         writes {
             sessions: Sessions, limits: Limits, alg: AlgState, replication: Replication,
@@ -133,7 +160,7 @@ borrower! {
 }
 
 borrower! {
-    /// Ends a session, and releases what every component holds for it (`ending`, `edges`).
+    /// Ends a session, and releases what every component holds for it (`ending`, `edges`, `alg`, `replica::resync`).
     pub(in crate::engine) struct Ending {
         writes {
             sessions: Sessions, limits: Limits, nat: NatState, alg: AlgState, replication: Replication,
@@ -229,8 +256,7 @@ borrower! {
 }
 
 borrower! {
-    /// Builds the records for peers, and compares the table with theirs (`replica::sending`,
-    /// `replica::comparison`).
+    /// Builds the records for peers, and compares the table with theirs (`replica`, `alg`).
     pub struct ReplicaReader {
         reads {
             sessions: Sessions, nat: NatState, alg: AlgState, replication: Replication,

@@ -5,6 +5,7 @@ use crate::engine::alg::control_tuple;
 use crate::engine::limits::NewFlow;
 use crate::engine::path::Permission;
 use crate::engine::state::borrowers::Evaluator;
+use crate::engine::state::borrowers::SessionSettings;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::state::ownership::is_open_connection;
 use crate::engine::{ShardState, hot_flag};
@@ -392,7 +393,9 @@ impl ShardState {
             self.sessions.hot_mut(slot).last_seen_ms = self.clock.wrapping_ms_u32();
         }
     }
+}
 
+impl SessionSettings<'_> {
     /// Records that the session was re-evaluated against the policy without a packet. Sets `NEEDS_REEVALUATION`,
     /// so that the next packet is still evaluated.
     pub(in crate::engine) fn mark_evaluated_without_packet(&mut self, slot: SlotId) {

@@ -133,7 +133,7 @@ pub struct ShardState {
     reconnecting_syns: reconnect::ReconnectingSyns,
     /// The other nodes' own addresses.
     peer_addresses: BTreeSet<Addr>,
-    peer_access: peer_access::PeerAccess,
+    pub(in crate::engine) peer_access: peer_access::PeerAccess,
     pub(in crate::engine) known_providers: crate::route::KnownProviders,
     drained_peers: BTreeSet<u16>,
     pub(in crate::engine) policy: Option<Arc<Policy>>,

@@ -2,6 +2,7 @@
 
 use crate::engine::ShardState;
 use crate::engine::packet_context::PacketContext;
+use crate::engine::state::borrowers::Evaluator;
 use crate::nat::index::ReplyIndex;
 use crate::nat::pings::NatPingTable;
 use crate::nat::port_blocks::PortBlocks;
@@ -26,7 +27,9 @@ impl ShardState {
     pub fn set_snat_port_blocks(&mut self, ports: PortBlocks) {
         self.nat.set_allocatable_ports(ports, self.clock);
     }
+}
 
+impl Evaluator<'_> {
     /// Returns the destination of a new flow after NAT64 and destination NAT, or `None` if it is not translated.
     #[inline]
     pub(in crate::engine) fn new_flow_dnat_destination(
@@ -38,7 +41,7 @@ impl ShardState {
             !ctx.is_nat_undone && (ctx.packet.is_v4 || nat.nat64().has_address(ctx.tuple.dst))
         })?;
         self.alg
-            .pinhole_dnat_destination(&self.sessions, &self.nat, &self.routes, ctx, now)
-            .or_else(|| self.nat.dnat_destination(&self.routes, ctx.zone, &ctx.tuple))
+            .pinhole_dnat_destination(self.sessions, self.nat, self.routes, ctx, now)
+            .or_else(|| self.nat.dnat_destination(self.routes, ctx.zone, &ctx.tuple))
     }
 }

@@ -24,11 +24,13 @@ impl ShardState {
     pub fn set_peer_access(&mut self, access: PeerAccess) {
         self.peer_access = access;
     }
+}
 
+impl PeerAccess {
     /// Returns true if the packet opens a flow to a peer that this node would refuse for an address of its own.
     #[inline]
     pub(in crate::engine) fn is_refused_peer_service(&self, policy: &Policy, ctx: &PacketContext) -> bool {
-        let ports = self.peer_access.ports_by_address.get(&ctx.tuple.dst);
+        let ports = self.ports_by_address.get(&ctx.tuple.dst);
         ports.is_some_and(|ports| !self.permits_peer_service(policy, ctx, ports))
     }
 
@@ -41,7 +43,7 @@ impl ShardState {
         let is_from_tunnel = ctx.ingress_port == TUNNEL_PORT;
         is_mid_stream
             || is_port_forward
-            || !is_from_tunnel && ports.is_always_permitted(&ctx.tuple, &self.peer_access.member_addresses)
+            || !is_from_tunnel && ports.is_always_permitted(&ctx.tuple, &self.member_addresses)
             || policy
                 .zone_services(ctx.zone)
                 .map_or(!is_from_tunnel, |services| services.find_permitting(ports, &ctx.tuple).is_some())

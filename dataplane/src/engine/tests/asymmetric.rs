@@ -231,11 +231,11 @@ fn restart_and_resync(c: &mut EngineCluster, policy: &str) {
     c.node(2).now = now;
     c.generation += 1;
     let mut slots = Vec::new();
-    c.node(1).engine.shard_state.scan_owned_sessions(0, 1000, &mut |slot| slots.push(slot));
+    c.node(1).engine.shard_state.replica_reader().scan_owned_sessions(0, 1000, &mut |slot| slots.push(slot));
     for slot in slots {
         let (record, retained) = (
             c.node(1).engine.shard_state.replica_reader().session_record(slot, now).unwrap(),
-            c.node(1).engine.shard_state.retained_idle_timeout(slot),
+            c.node(1).engine.shard_state.replica_reader().retained_idle_timeout(slot),
         );
         c.apply(1, 2, &ReplicationRecord::Session(record));
         retained.iter().for_each(|retained| c.node(2).engine.shard_state.apply_retained_timeout(retained));

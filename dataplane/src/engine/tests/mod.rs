@@ -45,6 +45,7 @@ use crate::route::{NextHop, PortId, PortInfo, Route, SnapshotBuilder, TUNNEL_POR
 use crate::session::State;
 use arrayvec::ArrayVec;
 use std::net::IpAddr;
+pub(super) use tidegate_test_support::checksum::{fold_checksum, sum_words};
 
 pub(super) const OUT: PortId = PortId(0);
 pub(super) const IN: PortId = PortId(1);
@@ -290,17 +291,6 @@ impl EngineLab {
         );
         assert_eq!(self.verdict(OUT, tcp(true, client_port, server_port, ACK, 1001, 5001, 0)), to_server);
     }
-}
-
-fn fold_checksum(mut sum: u32) -> u16 {
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    !(sum as u16)
-}
-
-pub(super) fn sum_words(bytes: &[u8]) -> u32 {
-    bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
 }
 
 /// Builds an Ethernet frame with an IPv4 packet. `checksum_offset` is the offset in `payload` of the L4

@@ -241,7 +241,8 @@ fn saved_connection_is_judged_once_the_time_is_known() {
         let policy = expiring(POLICY, keys);
         let (mut stopped, mut started) = (lab_before_edge(&policy), EngineLab::new(&policy, 10_000));
         stopped.connect(4000, 80);
-        let (records, _) = stopped.engine.shard_state.export_sessions(0, 10_000, |_| true, stopped.now);
+        let (records, _) =
+            stopped.engine.shard_state.replica_reader().export_sessions(0, 10_000, |_| true, stopped.now);
         assert!(started.engine.shard_state.restore_session(&records[0], started.now));
         assert_eq!(started.forwards_data(4000, 80), !keys.is_empty(), "only a kept one needs no time");
         assert_eq!(started.collect_resets(), both_ends([]));

@@ -44,7 +44,7 @@ fn policy_selects_replicated_sessions() {
         assert_eq!(session_protocols(c.node(1)), [1, 6, 17]);
         assert_eq!(session_protocols(c.node(2)), replicated, "{policy}");
         let mut scanned = 0;
-        c.node(1).engine.shard_state.scan_owned_sessions(0, 1000, &mut |_| scanned += 1);
+        c.node(1).engine.shard_state.replica_reader().scan_owned_sessions(0, 1000, &mut |_| scanned += 1);
         assert_eq!(scanned, replicated.len(), "what a resync sends");
         let now = c.node(1).now;
         c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1000, &SessionFilter::default(), now);
@@ -146,7 +146,7 @@ fn sessions_replicate_after_min_age() {
     assert_eq!(c.node(1).engine.shard_state.clear_sessions_without_resets(0, 1000, &filter, now).1, 1);
     c.wait_ms(1_900);
     assert_eq!(c.session_counts(), [3, 0]);
-    assert_eq!(c.node(1).engine.shard_state.local_and_received_tombstone_counts().0, 0);
+    assert_eq!(c.node(1).engine.shard_state.replica_reader().local_and_received_tombstone_counts().0, 0);
     c.wait_ms(2_000);
     assert_eq!(session_protocols(c.node(2)), [1, 6, 17]);
 }

@@ -39,16 +39,9 @@ pub(crate) enum ChecksumMode {
     Exact(u16),
 }
 
-/// Returns the one's complement sum (RFC 1071), computed 16 bits at a time.
+/// Returns the one's complement sum (RFC 1071).
 pub(crate) fn ones_complement_sum(bytes: &[u8]) -> u16 {
-    let mut total: u64 = bytes
-        .chunks(2)
-        .map(|packet| u64::from(packet[0]) * 256 + u64::from(*packet.get(1).unwrap_or(&0)))
-        .sum();
-    while total > 0xffff {
-        total = (total & 0xffff) + (total >> 16);
-    }
-    total as u16
+    !tidegate_test_support::checksum::checksum(bytes)
 }
 
 fn octets(addr: IpAddr) -> Vec<u8> {

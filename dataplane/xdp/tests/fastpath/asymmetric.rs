@@ -18,9 +18,9 @@ fn asymmetric_pair_matches_engine_only() {
         for node in pairs.iter_mut().flat_map(|pair| &mut pair.nodes) {
             node.engine.shard_state.set_snat_port_blocks([5].into_iter().collect());
         }
-        let (mut random, mut one_sided_packets) = (Random(93), [[0; 2]; 2]);
+        let (mut random, mut one_sided_packets) = (SeededRng::new(93), [[0; 2]; 2]);
         for round in 0..150 {
-            let next_seq = [random.next() as u32, u32::MAX - 5_000];
+            let next_seq = [random.next_u64() as u32, u32::MAX - 5_000];
             let mut flow = TestFlow {
                 is_ipv4: round % 3 != 0,
                 is_tcp,
@@ -51,7 +51,7 @@ fn asymmetric_pair_matches_engine_only() {
                     };
                 } else if is_forged {
                     let seq = &mut flow.next_seq[random.below(2) as usize];
-                    *seq = seq.wrapping_add((random.next() as i32 >> random.below(20)) as u32);
+                    *seq = seq.wrapping_add(((random.next_u64() >> 32) as i32 >> random.below(20)) as u32);
                     options.tcp_flags =
                         Some(*[RST, FIN | ACK].get(random.below(30) as usize).unwrap_or(&ACK));
                 }

@@ -165,7 +165,7 @@ fn j4_j6_all_segment_orders_match_slow_path() {
             .map(|has_fastpath| TestNode::new(engine_config(), &format!("[tcp]\n{setting}"), has_fastpath))
     });
     pairs.iter_mut().flatten().for_each(|node| node.engine.shard_state.set_has_session_watcher(true));
-    let mut random = Random(1);
+    let mut random = SeededRng::new(1);
     for stray in stray_segments {
         let frames: Vec<_> = SEGMENTS_AFTER_SYN_ACK
             .into_iter()

@@ -10,7 +10,7 @@ use tidegate_dataplane::session::State;
 /// Damages a third of the segments that follow a handshake.
 struct DamagingPath {
     fastpath: KernelFastPath,
-    random: Random,
+    random: SeededRng,
     segments: u32,
     is_damaging: bool,
     /// The damaged segments that the fast path has refused, and those that it has forwarded.
@@ -39,11 +39,16 @@ impl FastPathDriver for DamagingPath {
 #[root_test]
 fn j7_damaged_segments_match_tcp_model() {
     let fastpath = KernelFastPath::new(16);
-    let mut path =
-        DamagingPath { fastpath, random: Random(3), segments: 0, is_damaging: false, outcomes: [0; 2] };
+    let mut path = DamagingPath {
+        fastpath,
+        random: SeededRng::new(3),
+        segments: 0,
+        is_damaging: false,
+        outcomes: [0; 2],
+    };
     for seed in 1..=2_000u64 {
-        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let mut data: Vec<u8> = (0..2 + 30 * 6).map(|_| random.next() as u8).collect();
+        let mut random = SeededRng::new(seed);
+        let mut data: Vec<u8> = (0..2 + 30 * 6).map(|_| random.next_u64() as u8).collect();
         for (n, step) in data[2..].chunks_mut(6).enumerate() {
             let (plain, window, offset) = (step[0] & !0x0e | 4, step[5] & 0x47, random.below(3) as u8);
             step.copy_from_slice(&match (n, random.below(24)) {
@@ -66,7 +71,7 @@ fn j7_damaged_segments_match_tcp_model() {
 /// Returns true if the receiver of an untagged frame would accept its TCP or UDP checksum.
 fn has_valid_checksum(frame: &[u8]) -> bool {
     let (addresses, l4, protocol) = if frame[12] == 8 { (26, 34, frame[23]) } else { (22, 54, frame[20]) };
-    fold_checksum(sum_be16(&frame[addresses..]) + u32::from(protocol) + (frame.len() - l4) as u32) == 0xffff
+    fold_checksum(sum_words(&frame[addresses..]) + u32::from(protocol) + (frame.len() - l4) as u32) == 0
 }
 
 fn segment(flags: u8) -> PacketOptions {

@@ -1,17 +1,7 @@
 //! Builds the frames of test flows.
 
 use super::*;
-
-pub(super) fn sum_be16(bytes: &[u8]) -> u32 {
-    bytes.chunks(2).map(|c| u32::from(c[0]) << 8 | u32::from(*c.get(1).unwrap_or(&0))).sum()
-}
-
-pub(super) fn fold_checksum(mut sum: u32) -> u16 {
-    while sum > 0xffff {
-        sum = (sum & 0xffff) + (sum >> 16);
-    }
-    sum as u16
-}
+pub(super) use tidegate_test_support::checksum::{fold_checksum, sum_words};
 
 /// A test flow and the next sequence numbers of its two endpoints.
 pub(super) struct TestFlow {
@@ -113,8 +103,8 @@ impl TestFlow {
             })
             .collect();
         let pseudo_header_sum =
-            fold_checksum(sum_be16(&address_bytes) + protocol as u32 + transport.len() as u32);
-        let full_checksum = !fold_checksum(u32::from(pseudo_header_sum) + sum_be16(&transport));
+            !fold_checksum(sum_words(&address_bytes) + protocol as u32 + transport.len() as u32);
+        let full_checksum = fold_checksum(u32::from(pseudo_header_sum) + sum_words(&transport));
         let full_checksum = if full_checksum == 0 { 0xffff } else { full_checksum };
         let checksum = packet_options.checksum_override.unwrap_or(if packet_options.partial_checksum {
             pseudo_header_sum
@@ -141,7 +131,7 @@ impl TestFlow {
             ip.extend((20 + transport.len() as u16).to_be_bytes());
             ip.extend([0, 7, flags, 0, ttl, protocol, 0, 0]);
             ip.extend(address_bytes);
-            let header_checksum = !fold_checksum(sum_be16(&ip));
+            let header_checksum = fold_checksum(sum_words(&ip));
             ip[10..12].copy_from_slice(&header_checksum.to_be_bytes());
             frame.extend([8, 0]);
             frame.extend(ip);
@@ -161,23 +151,23 @@ pub(super) fn sack_option(blocks: u8) -> Vec<u8> {
     [1, 1, 5, 2 + 8 * blocks].into_iter().chain(2..2 + 8 * blocks).collect()
 }
 
-pub(super) fn random_packet_options(random: &mut Random, is_tcp: bool) -> PacketOptions {
+pub(super) fn random_packet_options(random: &mut SeededRng, is_tcp: bool) -> PacketOptions {
     let mut packet_options = PacketOptions {
         payload_len: [0, 1, 18, 100, 511, 512, 513, 1400][random.below(8) as usize],
         has_timestamps: random.one_in(2),
         partial_checksum: random.one_in(4),
         padding_len: random.below(5) as usize * 3,
-        traffic_class: random.next() as u8,
+        traffic_class: random.next_u64() as u8,
         ..PacketOptions::default()
     };
     match random.below(40) {
-        0 => packet_options.tcp_flags = Some(random.next() as u8),
+        0 => packet_options.tcp_flags = Some(random.next_u64() as u8),
         1 => packet_options.tcp_flags = Some(0x18),
         2 => packet_options.ttl = Some(random.below(3) as u8),
         // Such a FIN must be dropped. Damage that may pass is tested in `damage.rs`.
         3 if is_tcp => {
             packet_options.tcp_flags = Some(0x11);
-            packet_options.checksum_override = Some(random.next() as u16);
+            packet_options.checksum_override = Some(random.next_u64() as u16);
         }
         4 => packet_options.extra_tcp_options = sack_option(1 + random.below(3) as u8),
         5 if !is_tcp => packet_options.zero_checksum = true,

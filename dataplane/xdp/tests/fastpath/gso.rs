@@ -102,7 +102,7 @@ fn bytes_and_counters_match_those_of_the_segments() {
     for (is_ipv4, policy) in
         [(true, ""), (true, NAT_RULES)].into_iter().chain(Ipv6Translation::ALL.map(|it| (false, it.policy())))
     {
-        let (mut it, mut random) = (Comparison::new(is_ipv4, true, policy), Random(7));
+        let (mut it, mut random) = (Comparison::new(is_ipv4, true, policy), SeededRng::new(7));
         for step in 0..100 {
             let (sender, mss) = (step % 2, [88, 536, 1399][random.below(3) as usize]);
             let len = mss * (2 + random.below(40) as usize) + random.below(3) as usize - 1;

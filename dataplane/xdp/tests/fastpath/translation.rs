@@ -51,7 +51,7 @@ pub(super) fn comparable(input: &[u8], mut output: Vec<u8>) -> Vec<u8> {
         (8, 0x86) => output.truncate(54 + length_at(18)),
         (0x86, 8) => {
             output.truncate(14 + length_at(16));
-            assert_eq!(fold_checksum(sum_be16(&output[14..34])), 0xffff, "the header's checksum");
+            assert_eq!(fold_checksum(sum_words(&output[14..34])), 0, "the header's checksum");
             output[18..20].fill(0);
             output[24..26].fill(0);
         }

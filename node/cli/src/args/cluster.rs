@@ -237,19 +237,11 @@ Examples:
 }
 
 /// Values of `--role`.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub enum MemberRole {
     /// Forwards traffic and votes in Raft.
     Node,
     /// Only votes in Raft, as the tiebreaker for a pair of nodes.
     Witness,
-}
-
-impl MemberRole {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            MemberRole::Node => "node",
-            MemberRole::Witness => "witness",
-        }
-    }
 }

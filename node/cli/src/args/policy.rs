@@ -387,9 +387,8 @@ fn parse_named_list(text: &str) -> Option<(String, Vec<String>)> {
 
 /// Parses a number of seconds, or a duration such as `30s`, `5m` or `1h`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let plain_seconds = text.parse().ok().map(Duration::from_secs);
-    let duration = plain_seconds.or_else(|| humantime::parse_duration(text).ok());
-    duration.ok_or_else(|| "expected a number of seconds, or a duration such as 30s, 5m or 1h".to_owned())
+    tidegate_api::value_text::parse_duration(text)
+        .ok_or_else(|| "expected a number of seconds, or a duration such as 30s, 5m or 1h".to_owned())
 }
 
 /// Converts a duration to milliseconds for a request. A huge duration saturates, so that it cannot wrap around

@@ -27,9 +27,9 @@ pub(super) fn read_source_file(file: &Path) -> Result<ImportSource, CommandFailu
 
 pub(super) fn decode_source(name: String, bytes: impl std::io::Read) -> Result<ImportSource, CommandFailure> {
     let (text, encoding_note) = text::read_with_size_limit(bytes, FILE_BYTES_MAX)
-        .and_then(text::decode_detecting_encoding)
+        .and_then(text::decode_export)
         .map_err(|e| import_failure(&name, 0, &e.to_string(), e.help()))?;
-    Ok(ImportSource { name, text, encoding_note: encoding_note.map(|note| note.to_string()) })
+    Ok(ImportSource { name, text, encoding_note })
 }
 
 pub(super) fn import_failure(name: &str, line: u32, reason: &str, help: Option<&str>) -> CommandFailure {

@@ -19,7 +19,7 @@ use tidegate_api::exit::{CommandFailure, CommandResult, Exit};
 use tidegate_api::{PolicyChangeResponse, PolicyText, UnansweredNode};
 use tidegate_policy::FILE_BYTES_MAX;
 use tidegate_policy::peer_records::PeerMode;
-use tidegate_policy::text::{TextError, decode_detecting_encoding, read_with_size_limit};
+use tidegate_policy::text::{TextError, decode_export, read_with_size_limit};
 use tidegate_rules::PolicyFile;
 
 /// Maximum number of errors that are printed.
@@ -89,7 +89,7 @@ fn read_text(path: &Path) -> Result<String, CommandFailure> {
     File::open(path)
         .map_err(TextError::from)
         .and_then(|file| read_with_size_limit(file, FILE_BYTES_MAX))
-        .and_then(decode_detecting_encoding)
+        .and_then(decode_export)
         .map(|(text, _)| text)
         .map_err(|error| CommandFailure::usage_error(format!("cannot read {}: {error}", path.display())))
 }

@@ -2,6 +2,7 @@
 
 use crate::OutputFormat;
 use crate::output::{format_duration, format_table};
+use tidegate_api::value_text::format_duration_ms;
 use tidegate_api::{ProbeFlow, ProbeReport, ProbeServerStats};
 use tidegate_probe::client::ProbeConfig;
 
@@ -14,8 +15,8 @@ type ProbeColumn = (&'static str, fn(&ProbeFlow) -> String);
 const FLOW_COLUMNS: [ProbeColumn; 11] = [
     ("FLOW", |f| f.protocol_and_endpoints.clone()),
     ("STATE", |f| f.state.clone()),
-    ("GAP", |f| format_gap_duration(f.since_last_reply_ms)),
-    ("MAX-GAP", |f| format_gap_duration(f.longest_reply_gap_ms)),
+    ("GAP", |f| format_duration_ms(f.since_last_reply_ms)),
+    ("MAX-GAP", |f| format_duration_ms(f.longest_reply_gap_ms)),
     ("LOST", |f| f.lost.to_string()),
     ("RESETS", |f| f.resets.to_string()),
     ("CORRUPT", |f| f.corrupted_bytes.to_string()),
@@ -78,7 +79,7 @@ pub(super) fn format_progress(report: &ProbeReport) -> String {
     format!(
         "{running} of {} flows running, longest gap {}, {}{}{failed_connections}",
         report.flows.len(),
-        format_gap_duration(report.longest_traffic_gaps_ms.max),
+        format_duration_ms(report.longest_traffic_gaps_ms.max),
         format_lost_broken_corrupted_counts(report),
         format_denied_port_counts(report)
     )
@@ -97,9 +98,9 @@ pub(super) fn format_report(report: &ProbeReport, output: OutputFormat, lines_ma
         ),
         format!(
             "longest gap per flow: median {}, 99th percentile {}, maximum {}",
-            format_gap_duration(report.longest_traffic_gaps_ms.p50),
-            format_gap_duration(report.longest_traffic_gaps_ms.p99),
-            format_gap_duration(report.longest_traffic_gaps_ms.max)
+            format_duration_ms(report.longest_traffic_gaps_ms.p50),
+            format_duration_ms(report.longest_traffic_gaps_ms.p99),
+            format_duration_ms(report.longest_traffic_gaps_ms.max)
         ),
     ];
     summary_lines.extend(report.new_connections.map(|it| {
@@ -107,13 +108,13 @@ pub(super) fn format_report(report: &ProbeReport, output: OutputFormat, lines_ma
             "new connections: {} of {} failed, longest outage {}",
             it.failed,
             it.failed + it.succeeded,
-            format_gap_duration(it.outage_max_ms)
+            format_duration_ms(it.outage_max_ms)
         )
     }));
     if report.longest_probe_stall_ms >= CLIENT_STALL_SHOWN_MIN_MS {
         summary_lines.push(format!(
             "the probe client itself stalled for up to {}, which may explain some gaps in the test traffic",
-            format_gap_duration(report.longest_probe_stall_ms)
+            format_duration_ms(report.longest_probe_stall_ms)
         ));
     }
     if !report.unmonitored_denied_ports.is_empty() {
@@ -174,11 +175,6 @@ fn format_denied_port_counts(report: &ProbeReport) -> String {
         0 => String::new(),
         sent => format!(", {} of {sent} probes reached denied ports", report.denied_probes_leaked),
     }
-}
-
-/// Formats a duration of `ms` milliseconds, in larger units from one second up.
-fn format_gap_duration(ms: f64) -> String {
-    if ms < 1_000.0 { format!("{ms:.1} ms") } else { format_duration(Some(ms / 1_000.0)) }
 }
 
 #[cfg(test)]

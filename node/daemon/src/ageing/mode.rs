@@ -5,7 +5,7 @@
 use super::AgeingManager;
 use super::pressure::table_pressure;
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use std::sync::Arc;
 use std::time::Duration;
 use tidegate_api as api;
@@ -45,7 +45,7 @@ impl AgeingMode {
         api::AgeingStatus {
             epoch: self.epoch,
             aggressive: self.aggressive,
-            decided_by: self.decided_by.name().to_owned(),
+            decided_by: self.decided_by.into_str().to_owned(),
             cause: self.switch_reason.clone(),
             since: self.since_unix_ms.map(rfc3339_from_unix_ms),
             idle_sessions_displaced: total_early_expiries(workers).displace_idle,
@@ -163,8 +163,8 @@ fn record_ageing_decision(
     };
     drop(mode);
     log_transition(&transition);
-    core.journal.record(JournalEvent::from_ageing_transition(
-        &transition,
+    core.journal.record(event::ageing_changed(
+        &transition.ageing,
         previous_since_ms.map(|since| now_ms.saturating_sub(since)),
     ));
     ageing.session_watchers.broadcast_ageing_transition(transition);

@@ -171,8 +171,8 @@ impl MemberStarter {
         let configured_role = core.config.role;
         if token.role != configured_role {
             return Err(ClusterSetupError::RoleMismatch {
-                token_role: token.role.name(),
-                configured_role: configured_role.name(),
+                token_role: token.role.into_str(),
+                configured_role: configured_role.into_str(),
             });
         }
         if let Some(entries) = core.address_lists.describe_lasting_entries().filter(|_| !may_discard_lists) {

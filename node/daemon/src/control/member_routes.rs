@@ -1,16 +1,24 @@
 //! Handles API requests from other cluster members. Responses cover only this node's own state, and requests
 //! are never forwarded to further members.
 
-use super::drills::faults;
-use super::http::dispatch::RouterBuilder;
-use super::http::error::ApiError;
-use super::policy::{apply, rule_usage};
-use super::redundancy::readiness;
-use super::sessions::slice::LineFormat;
-use super::sessions::{activity, capture, drop_watch, hosts};
-use super::sessions::{clear, local, verify, watch};
-use super::{blocks, list_confirmation, lists};
-use super::{drills, events, explain, gateway, redundancy};
+use super::dispatch::RouterBuilder;
+use super::faults;
+use crate::commands::blocks;
+use crate::commands::error::ApiError;
+use crate::commands::list_confirmation;
+use crate::commands::lists;
+use crate::commands::policy::{apply, rule_usage};
+use crate::commands::redundancy::readiness;
+use crate::commands::sessions::slice::LineFormat;
+use crate::commands::sessions::{activity, capture, drop_watch, hosts};
+use crate::commands::sessions::{clear, local, verify, watch};
+
+use super::drills;
+use crate::commands::events;
+use crate::commands::gateway;
+use crate::commands::redundancy;
+use crate::explain;
+
 use crate::health::min_age;
 use crate::neighbours;
 use crate::node::Node;
@@ -83,7 +91,7 @@ fn member_router(node: Arc<Node>) -> Router {
         .route_json(request::DigestBucket, verify::bucket_sessions_on_member_request)
         .route_json(request::LocalEvents, events::serve_local_events_to_member)
         .route_json(request::ExplainLocally, explain::explain_on_behalf_of_member)
-        .route_json(request::PollDrillState, drills::state_for_member)
+        .route_json(request::PollDrillState, crate::drills::run::member_poll::state_for_member)
         .route_json(request::RunDrill, drills::run_for_member)
         .route_json(request::DrillReports, drills::handle_member_reports_request)
         .route_json(request::EndDrill, drills::stop_locally_coordinated_drill)
@@ -105,7 +113,7 @@ fn member_router(node: Arc<Node>) -> Router {
         })
         .route_json(request::ListUpdates, async |node: Arc<Node>| Ok(node.list_freshness.update_times()))
         .route_json(request::HostNames, async |node: Arc<Node>| Ok(node.host_names.report()))
-        .route_json(request::Load, super::status_page::local_load_history)
+        .route_json(request::Load, crate::control::status_page::local_load_history)
         .route_json(request::RuleUsage, rule_usage::usage_for_member)
         .route_json(request::Readiness, readiness::report_for_member)
         .route_json(request::WireGuardKeys, apply::key_check::local_wireguard_keys)

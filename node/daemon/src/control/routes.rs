@@ -1,15 +1,25 @@
 //! Maps API paths to their handlers.
 
-use super::cluster::{impact, occupancy, sync};
-use super::drills::faults;
-use super::http::dispatch::RouterBuilder;
-use super::http::error::{ApiError, ApiResult};
-use super::policy::{apply, candidate};
-use super::redundancy::readiness;
-use super::sessions::slice::LineFormat;
-use super::sessions::{capture, drop_watch, hosts};
-use super::sessions::{commands, verify, watch};
-use super::{blocks, cluster, drills, events, explain, gateway, lists, policy, redundancy, remove_stolen};
+use super::dispatch::RouterBuilder;
+use super::drills;
+use super::faults;
+use crate::commands::blocks;
+use crate::commands::cluster;
+use crate::commands::cluster::{impact, occupancy, sync};
+use crate::commands::error::{ApiError, ApiResult};
+use crate::commands::events;
+use crate::commands::gateway;
+use crate::commands::lists;
+use crate::commands::policy;
+use crate::commands::policy::{apply, candidate};
+use crate::commands::redundancy;
+use crate::commands::redundancy::readiness;
+use crate::commands::remove_stolen;
+use crate::commands::sessions::slice::LineFormat;
+use crate::commands::sessions::{capture, drop_watch, hosts};
+use crate::commands::sessions::{commands, verify, watch};
+use crate::explain;
+
 use crate::core::source_route::describe_source_route;
 use crate::node::Node;
 use crate::report::metrics::MetricsRenderer;
@@ -46,7 +56,7 @@ pub(crate) fn control_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
         .route_json(request::Groups, redundancy::list_groups)
         .route_json(request::MoveGroups, redundancy::move_groups)
         .route_json(request::ResetGroup, redundancy::clear_manual_override)
-        .route_json(request::ReportService, super::followers::report_service)
+        .route_json(request::ReportService, crate::commands::followers::report_service)
         .route_json(request::Drain, redundancy::drain)
         .route_json(request::AcceptDifferences, readiness::accept_node_differences)
         .route_json(request::Lists, lists::show_address_lists)
@@ -128,7 +138,7 @@ pub(crate) fn metrics_router(node: Arc<Node>, metrics: Arc<MetricsRenderer>) -> 
     Router::new()
         .route("/livez", get(async |State(node): State<Arc<Node>>| health_response(node.liveness_probe())))
         .route("/readyz", get(async |State(node): State<Arc<Node>>| health_response(node.readiness_probe())))
-        .route("/", super::status_page::page_handler())
+        .route("/", crate::control::status_page::page_handler())
         .with_state(node.clone())
         .route(
             "/metrics",

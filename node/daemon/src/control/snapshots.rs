@@ -1,6 +1,6 @@
 //! Snapshot tests of the metric names, drop reasons and drills.
 
-use super::tests::{ControlFixture, fixture_and_node};
+use crate::control::tests::{ControlFixture, fixture_and_node};
 use crate::report::metric_definitions::metric_definitions;
 use tidegate_api::{DropsResponse, request};
 use tidegate_dataplane::drops::DropReason;
@@ -34,7 +34,7 @@ async fn snapshot_of_metrics() {
             snapshot.add(name, if INSTANCE_LABELS.contains(&label) { label } else { pair });
         }
     }
-    for (counter_name, _) in ReplicationCounters::default().fields() {
+    for (counter_name, _) in ReplicationCounters::default().names_and_values() {
         snapshot.add("tidegate_sync_engine_total", format!("what={counter_name:?}"));
     }
     snapshot.check();

@@ -4,8 +4,8 @@
 //! The page needs no authentication, so it is cached. The load on the members does not depend on the number
 //! of clients.
 
-use super::events;
-use super::http::error::ApiResult;
+use crate::commands::error::ApiResult;
+use crate::commands::events;
 use crate::member_client::request_from_members;
 use crate::node::Node;
 use crate::report::page::{self, EVENTS_REQUESTED_PER_MEMBER, NodeLoadHistory};

@@ -1,7 +1,7 @@
 //! Routes that damage the session table, so that tests have a fault to detect. Only
 //! [`run_with_test_routes`](crate::run_with_test_routes) serves them, and the `tidegate` binary does not link it.
 
-use super::http::error::ApiError;
+use crate::commands::error::ApiError;
 use crate::node::Node;
 use axum::extract::{Query, State};
 use axum::routing::post;

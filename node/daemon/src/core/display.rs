@@ -91,7 +91,7 @@ impl NameResolver {
             id: session.id.to_string(),
             protocol: protocol_name(forward.tuple.protocol),
             protocol_number: forward.tuple.protocol,
-            state: session.state.name().to_owned(),
+            state: session.state.into_str().to_owned(),
             from_zone: self.name_registry.zone_name(forward.zone).to_owned(),
             to_zone: self.name_registry.zone_name(reply.zone).to_owned(),
             policy_rule: self.name_registry.rule_name(session.rule).to_owned(),
@@ -138,7 +138,7 @@ impl NameResolver {
         let values = SessionRow {
             id: &session.id,
             protocol: &borrowed_protocol_name(tuple.protocol),
-            state: session.state.name(),
+            state: session.state.into_str(),
             source: (&tuple.src, l4_port_for_display(tuple, tuple.src_port)),
             destination: (&tuple.dst, l4_port_for_display(tuple, tuple.dst_port)),
             policy_rule: self.name_registry.rule_name(session.rule),

@@ -34,7 +34,8 @@ use tidegate_util::lock;
 const MIN_REFUSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// An authentication method.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case", const_into_str)]
 pub(super) enum AuthMethod {
     Password,
     Certificate,
@@ -44,15 +45,6 @@ pub(super) enum AuthMethod {
 
 impl AuthMethod {
     pub(super) const ALL: [AuthMethod; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            AuthMethod::Password => "password",
-            AuthMethod::Certificate => "certificate",
-            AuthMethod::Token => "token",
-            AuthMethod::Radius => "radius",
-        }
-    }
 }
 
 /// State for authenticating clients.
@@ -173,7 +165,7 @@ impl Gateway {
         if let Err(LoginRefusal { user, reason }) = &auth_result
             && let Some(count) = self.counters.admit_refused_login_log_line(method, Instant::now())
         {
-            let method_name = method.name();
+            let method_name = method.into_str();
             tracing::info!(user = ?user, source = %request.source, by = method_name, why = reason, count, "tunnel login refused");
         }
         Ok(auth_result.ok())
@@ -302,7 +294,7 @@ impl Gateway {
             );
         }
         tracing::info!(
-            user = identity.user, app = admission.app_name, source = %request.source, by = client.method.name(),
+            user = identity.user, app = admission.app_name, source = %request.source, by = client.method.into_str(),
             federation = %admitted.federation, "tunnel client authenticated"
         );
         Ok(self.open_tunnel(request, group, &admission, admitted))
@@ -339,7 +331,7 @@ impl Gateway {
             }
             Err(reason) => {
                 if let Some(count) = self.counters.count_refused_token(reason, Instant::now()) {
-                    let reason = reason.name();
+                    let reason = reason.into_str();
                     tracing::info!(source = %request.source, reason, count, "reconnect token refused");
                 }
                 None

@@ -41,13 +41,13 @@ impl GatewayCounters {
     /// `None` if logging is rate-limited.
     pub(super) fn count_refused_token(&self, reason: TokenRefusal, now: Instant) -> Option<u64> {
         self.refused_token_counts[reason as usize].fetch_add(1, Ordering::Relaxed);
-        self.token_log_limiter.try_acquire(reason.name(), now).map(|suppressed| suppressed + 1)
+        self.token_log_limiter.try_acquire(reason.into_str(), now).map(|suppressed| suppressed + 1)
     }
 
     /// Returns the number of refused logins that the next log line covers, or `None` if logging is
     /// rate-limited.
     pub(super) fn admit_refused_login_log_line(&self, method: AuthMethod, now: Instant) -> Option<u64> {
-        self.login_log_limiter.try_acquire(method.name(), now).map(|suppressed| suppressed + 1)
+        self.login_log_limiter.try_acquire(method.into_str(), now).map(|suppressed| suppressed + 1)
     }
 
     /// Returns the method, result and count of each authentication counter.
@@ -55,15 +55,15 @@ impl GatewayCounters {
         AuthMethod::ALL.into_iter().flat_map(|method| {
             let count =
                 |result: usize| self.authentication_counts[method as usize][result].load(Ordering::Relaxed);
-            [(method.name(), "accepted", count(0)), (method.name(), "refused", count(1))]
+            [(method.into_str(), "accepted", count(0)), (method.into_str(), "refused", count(1))]
         })
     }
 
     /// Returns the number of refused tokens by reason.
     pub(super) fn refused_token_counts(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        TokenRefusal::ALL
-            .into_iter()
-            .map(|reason| (reason.name(), self.refused_token_counts[reason as usize].load(Ordering::Relaxed)))
+        TokenRefusal::ALL.into_iter().map(|reason| {
+            (reason.into_str(), self.refused_token_counts[reason as usize].load(Ordering::Relaxed))
+        })
     }
 }
 

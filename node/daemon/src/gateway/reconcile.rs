@@ -8,7 +8,7 @@ use super::routes::tunnel_routes;
 use super::secret::{KEY_FILE_BYTES_MAX, derive_shared_gateway_secret, read_private_file};
 use super::{ActiveSettings, Gateway, endpoints, node_access, peers, radius, replication, unreachable};
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use crate::redundancy::RedundancyState;
 use crate::replication::NodeReplicationState;
 use crate::services::ZoneServicesStatus;
@@ -246,9 +246,7 @@ impl Gateway {
                 .tunnels
                 .wireguard()
                 .with_device(|it, _| it.peer_statuses().filter(|it| it.endpoint.is_some()).count());
-            core.journal.record(JournalEvent::GatewayActivated {
-                federations: federations + peers.unwrap_or(0) as u64,
-            });
+            core.journal.record(event::gateway_activated(federations + peers.unwrap_or(0) as u64));
         } else {
             lock(&self.federations).become_standby_gateway();
             let tunnels = self.tunnels.all();
@@ -280,7 +278,7 @@ impl Gateway {
         let mut last_error = lock(&self.startup_error);
         if let Some(error) = error.as_ref().filter(|error| last_error.as_ref() != Some(*error)) {
             tracing::error!("the VPN gateway cannot start with the active policy: {error}");
-            core.journal.record(JournalEvent::GatewayFailed { cause: error.clone() });
+            core.journal.record(event::gateway_failed(error));
         }
         *last_error = error;
     }

@@ -204,7 +204,7 @@ impl Gateway {
         let seconds_until = |end: Option<Now>| end.map(|end| seconds(end.ms_since(now)));
         FederationInfo {
             id: id.to_string(),
-            state: federation.state.name().to_owned(),
+            state: federation.state.into_str().to_owned(),
             user: federation.user_and_device.user.clone(),
             auth_group: federation.user_and_device.auth_group.clone(),
             device: federation.user_and_device.device.clone(),

@@ -5,11 +5,11 @@ use crate::ageing::AgeingManager;
 use crate::cluster::MemberStarter;
 use crate::core::NodeCore;
 use crate::core::delivery::UpdateDelivery;
-use crate::core::journal::{EventJournal, JournalEvent};
+use crate::core::journal::{EventJournal, event};
 use crate::core::list_store::AddressListStore;
 use crate::core::schedule_clock::ScheduleClock;
-use crate::drills::faults::FaultInjector;
-use crate::drills::running::DrillCoordinatorState;
+use crate::drill_state::DrillCoordinatorState;
+use crate::faults::FaultInjector;
 use crate::gateway;
 use crate::gateway::Gateway;
 use crate::health;
@@ -322,10 +322,8 @@ fn start_dataplane(
 fn record_startup_events(journal: &EventJournal, active_policy: Option<&ActivePolicy>) {
     journal.record_daemon_start();
     if let Some(active_policy) = active_policy {
-        journal.record(JournalEvent::policy_file_loaded(
-            active_policy.policy.revision(),
-            &active_policy.loaded_from,
-        ));
+        journal
+            .record(event::policy_file_loaded(active_policy.policy.revision(), &active_policy.loaded_from));
     }
 }
 

@@ -50,7 +50,7 @@ async fn try_save(core: &NodeCore, incarnation: u32) -> Result<usize, Box<dyn Er
             .scan_table_in_steps(
                 worker,
                 move |engine, now, cursor| {
-                    engine.shard_state.export_sessions(cursor, SLOTS_PER_STEP, selects, now)
+                    engine.shard_state.replica_reader().export_sessions(cursor, SLOTS_PER_STEP, selects, now)
                 },
                 |records| {
                     count += records.len();

@@ -4,9 +4,9 @@ use super::last_stop;
 use crate::cluster::{MemberStarter, run_policy_activation};
 use crate::control::{self, ControlSocket, control_router, metrics_router};
 use crate::core::journal;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use crate::core::schedule_clock::ScheduleClock;
-use crate::drills::faults::FaultInjector;
+use crate::faults::FaultInjector;
 use crate::node::Node;
 use crate::policy::trial_record::TrialRecord;
 use crate::policy::{PolicyLoadError, PolicyStore, StartupPolicy};
@@ -195,8 +195,8 @@ fn check_member_role(config: &Config, member_role: Role) -> Result<(), CommandFa
          has role = \"{2}\"\n  help: set `role` under [node] to \"{1}\", or use a different \
          `cluster.directory`",
         config.cluster.state_directory.display(),
-        member_role.name(),
-        config.role.name()
+        member_role.into_str(),
+        config.role.into_str()
     )))
 }
 
@@ -348,7 +348,7 @@ async fn run_daemon(
     withdraw_tx.send_replace(true);
     tracing::info!(why = stop_reason, "stopping");
     systemd::notify_stopping();
-    node.core.journal.record(JournalEvent::Stopping { cause: stop_reason.to_owned() });
+    node.core.journal.record(event::stopping(stop_reason));
     stop.send_replace(true);
     while servers.join_next().await.is_some() {}
     leave_and_save(&node, incarnation, stop_reason != TASK_EXITED_REASON, &mut tasks).await;
@@ -549,7 +549,7 @@ fn keep_cpus_awake(node: &Node) -> Option<KeepAwakeThreads> {
 fn log_startup(node: &Node) {
     tracing::info!(
         node = node.name(),
-        role = node.core.config.role.name(),
+        role = node.core.config.role.into_str(),
         cluster = node.core.membership.cluster().map(|c| c.cluster_id_and_name().1.to_owned()),
         control = %node.core.config.control_socket.display(),
         policy_revision = node.core.policy.active_policy().map(|p| p.policy.revision()),

@@ -4,16 +4,17 @@
 use super::health::LocalGroupState;
 use super::notify::NotifiedRoles;
 use super::{ElectionSnapshot, RedundancyState, RouteHandover};
-use crate::core::journal::{EventJournal, JournalEvent};
+use crate::core::journal::{EventJournal, event};
 use arrayvec::ArrayVec;
 use std::sync::Arc;
+use tidegate_api::EventInfo;
 use tidegate_api::{ReadinessIssue, describe_cause};
 use tidegate_dataplane::group::{ActiveGroups, AddressOwnershipEvidence, GROUPS_MAX, GroupId, HostSharing};
 use tidegate_dataplane::session::owner::NodeIncarnation;
 use tidegate_dataplane::time::Now;
 use tidegate_sync::groups::{
-    ClaimReason, ElectionClusterView, ElectionInputs, GroupElection, GroupEvent, LocalChangeReason,
-    OperatorRequest, ProbeObservations, QuorumDecision,
+    ClaimReason, ElectionClusterView, ElectionInputs, GroupElection, GroupEvent, OperatorRequest,
+    ProbeObservations, QuorumDecision,
 };
 use tidegate_sync::replication::coordinator::ReplicationCoordinator;
 use tidegate_sync::replication::failure_detector::{FailureDetector, PeerHeartbeatState};
@@ -184,7 +185,7 @@ impl GroupManager {
             local_change_reason,
         } = *event;
         let node_id = |it: Option<NodeIncarnation>| it.map(|it| it.node);
-        let cause = local_change_reason.map_or(active_node_claim.reason.name(), LocalChangeReason::name);
+        let cause = local_change_reason.map_or(active_node_claim.reason.into_str(), |it| it.into_str());
         let reason: &str = describe_cause(cause);
         if is_active {
             tracing::info!(
@@ -207,27 +208,25 @@ impl GroupManager {
             );
         }
         let vacant_ms = Some(without_active_node_ms).filter(|ms| *ms > 0);
-        let (group, local_node, cause) = (group.0, Some(self.local_incarnation.node), cause.to_owned());
-        self.journal.record(match is_active {
+        let (group, local_node) = (group.0, self.local_incarnation.node);
+        let event = match is_active {
             true => {
                 let from = node_id(previous_active)
-                    .filter(|node| Some(*node) != local_node && local_change_reason.is_none());
+                    .filter(|node| *node != local_node && local_change_reason.is_none());
                 // Count sessions as taken over only if the previous active node died. In a switchover,
                 // sessions keep their owner.
                 let failed_node = from.filter(|_| active_node_claim.reason == ClaimReason::ActiveNodeDown);
                 let sessions = failed_node
                     .and_then(|node| coordinator.last_advertised_session_count(node))
                     .map(u64::from);
-                JournalEvent::GroupActivated { group, from, to: local_node, cause, vacant_ms, sessions }
+                EventInfo {
+                    moved_sessions: sessions,
+                    ..event::group_activated(group, from, local_node, cause)
+                }
             }
-            false => JournalEvent::GroupReleased {
-                group,
-                from: local_node,
-                to: node_id(active_node_claim.active_node),
-                cause,
-                vacant_ms,
-            },
-        });
+            false => event::group_released(group, local_node, node_id(active_node_claim.active_node), cause),
+        };
+        self.journal.record(EventInfo { took_ms: vacant_ms, ..event });
     }
 
     pub(crate) fn release_groups(&self) {

@@ -227,7 +227,7 @@ async fn run_command(
         .args(&notify.command[1..])
         .env("TIDEGATE_GROUP", change.group.0.to_string())
         .env("TIDEGATE_ROLE", if change.is_active { "holder" } else { "standby" })
-        .env("TIDEGATE_CAUSE", change.reason.name())
+        .env("TIDEGATE_CAUSE", change.reason.into_str())
         .env("TIDEGATE_NODE", node)
         .env("TIDEGATE_ADDRESSES", addresses)
         .stdin(Stdio::null())

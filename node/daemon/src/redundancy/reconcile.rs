@@ -6,7 +6,7 @@ use super::address_conflicts::AddressConflict;
 use super::health::{HealthInputs, LocalGroupState, MonitorAndPrefixHistory};
 use super::standalone::StandaloneElection;
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use crate::ports::PortRuntimeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -42,7 +42,7 @@ pub(crate) async fn run_groups(
         (core.name(), format_group_virtual_addresses(&redundancy.local_state(), &core.config.ports, group))
     };
     let announce = |GroupId(group), is_active, failure| {
-        core.journal.record(JournalEvent::NotifyChanged { group, is_active, failure })
+        core.journal.record(event::notify_changed(group, is_active, failure))
     };
     tokio::join!(
         redundancy.group_change_notifier.run_notify_commands(notify_context, announce),
@@ -219,7 +219,7 @@ fn report_readiness_changes(
                 group,
                 "this node has recovered and is ready to be the active node of the redundancy group"
             );
-            core.journal.record(JournalEvent::MonitorRecovered { group });
+            core.journal.record(event::monitor_recovered(group));
         } else {
             let cause: String = not_ready_reasons(issues, yield_reasons);
             let text =
@@ -230,7 +230,7 @@ fn report_readiness_changes(
                 true => tracing::info!(group, "{text}"),
                 false => tracing::warn!(group, "{text}"),
             }
-            core.journal.record(JournalEvent::MonitorFailed { group, cause });
+            core.journal.record(event::monitor_failed(group, &cause));
         }
     }
 }

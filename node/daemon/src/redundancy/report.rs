@@ -42,7 +42,7 @@ pub(crate) fn group_list(
             addresses: group_addresses(group),
             active_node: active_node.map(name),
             active_node_generation: claim.sequence_number,
-            takeover_cause: active_node.map(|_| claim.reason.name().to_owned()),
+            takeover_cause: active_node.map(|_| claim.reason.into_str().to_owned()),
             has_manual_override: claim.is_manual_switchover,
             split_brain_possible: election.quorum_decision == QuorumDecision::PossibleSplitBrain
                 || election.is_active_without_quorum(),

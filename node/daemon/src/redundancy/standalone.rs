@@ -6,7 +6,7 @@ use super::manager::probe_observations;
 use super::notify::NotifiedRoles;
 use super::{ElectionSnapshot, RedundancyState};
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidegate_dataplane::session::owner::NodeIncarnation;
@@ -128,20 +128,10 @@ impl StandaloneElection {
     }
 
     fn record_event(&self, core: &NodeCore, event: &GroupEvent) {
-        let (group, cause) = (event.group.0, event.active_node_claim.reason.name().to_owned());
-        let local_node = Some(self.local_id.node);
+        let (group, cause) = (event.group.0, event.active_node_claim.reason.into_str());
         core.journal.record(match event.is_active {
-            true => JournalEvent::GroupActivated {
-                group,
-                from: None,
-                to: local_node,
-                cause,
-                vacant_ms: None,
-                sessions: None,
-            },
-            false => {
-                JournalEvent::GroupReleased { group, from: local_node, to: None, cause, vacant_ms: None }
-            }
+            true => event::group_activated(group, None, self.local_id.node, cause),
+            false => event::group_released(group, self.local_id.node, None, cause),
         });
     }
 }

@@ -246,7 +246,7 @@ impl FrameReceiver for FeedbackHandler {
                 ReceiverFeedback::ResyncRequest { reason } => {
                     tracing::info!(
                         node = *node_id,
-                        why = reason.name(),
+                        why = reason.into_str(),
                         "a peer requested a resync of all sessions that this node owns"
                     );
                     replication.send_to_coordinator(CoordinatorMessage::ResyncToPeer(*node_id, reason));

@@ -10,7 +10,6 @@ use tidegate_dataplane::session::owner::ClusterLivenessView;
 use tidegate_health::condition::Condition;
 use tidegate_health::replication::{DIVERGENCE_ROUNDS, LinkProgress};
 use tidegate_sync::replication::coordinator::{CoordinatorPeerStatus, CoordinatorStatus};
-use tidegate_sync::replication::failure_detector::PeerHeartbeatState;
 use tidegate_sync::replication::{PeerReplicationStatus, RejectReason, ResyncReason, ShardStatus};
 use tidegate_workers::metrics::MetricsSnapshot;
 
@@ -56,7 +55,7 @@ impl NodeReplicationState {
             incarnation: coordinator.local_incarnation.incarnation,
             in_sync: coordinator.in_sync,
             restoring: coordinator.is_restoring,
-            out_of_sync_cause: coordinator.sync_wait_reason.map(|w| w.name().to_owned()),
+            out_of_sync_cause: coordinator.sync_wait_reason.map(|w| w.into_str().to_owned()),
             awaited_peers: coordinator
                 .peers_with_incoming_resync_pending
                 .iter()
@@ -85,7 +84,7 @@ impl NodeReplicationState {
                     ..self.peer_status(p, &shards, &names)
                 })
                 .collect(),
-            counters: sum_by_name(engines().flat_map(|e| e.counters.replication.fields())),
+            counters: sum_by_name(engines().flat_map(|e| e.counters.replication.names_and_values())),
             unanswered_workers: metrics.stalled_workers.clone(),
         })
     }
@@ -173,7 +172,7 @@ impl NodeReplicationState {
             alive: report.alive,
             in_sync: report.in_sync,
             incarnation: report.incarnation,
-            heartbeat_state: heartbeat_state_name(report.heartbeat_state).to_owned(),
+            heartbeat_state: report.heartbeat_state.into_str().to_owned(),
             is_seen_only_indirectly: report.is_only_indirectly_reachable,
             last_heartbeat_age_ms: report.last_heartbeat_age_ms,
             is_table_full: report.is_table_full,
@@ -200,7 +199,7 @@ impl NodeReplicationState {
             let rejections =
                 RejectReason::ALL.iter().zip(counters.rejected_by_reason).filter(|(_, n)| *n > 0);
             rejections.for_each(|(reason, n)| {
-                *peer.rejected_records_by_reason.entry(reason.name().to_owned()).or_default() += n
+                *peer.rejected_records_by_reason.entry(reason.into_str().to_owned()).or_default() += n
             });
         }
         peer
@@ -234,7 +233,7 @@ fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
     received.into_iter().for_each(|(kind, n)| *sum.records_received.entry(kind.to_owned()).or_default() += n);
     // Each resync runs on every shard, so take the maximum instead of the sum.
     for (reason, n) in ResyncReason::ALL.iter().zip(part.resync_counts_by_reason) {
-        let count = sum.resyncs_by_reason.entry(reason.name().to_owned()).or_default();
+        let count = sum.resyncs_by_reason.entry(reason.into_str().to_owned()).or_default();
         *count = (*count).max(n);
     }
     for (reason, n) in &part.rejected_records_by_reason {
@@ -246,21 +245,11 @@ fn add_shard_status(sum: &mut SyncPeer, part: &PeerReplicationStatus) {
     sum.is_receiving_resync |= part.incoming_resync_progress.is_some();
 }
 
-fn heartbeat_state_name(state: PeerHeartbeatState) -> &'static str {
-    match state {
-        PeerHeartbeatState::Unknown => "unknown",
-        PeerHeartbeatState::OneWay => "one_way",
-        PeerHeartbeatState::Hung => "hung",
-        PeerHeartbeatState::Alive => "alive",
-        PeerHeartbeatState::Silent => "silent",
-    }
-}
-
 fn basic_sync_status(c: &CoordinatorStatus, names: &BTreeMap<u16, String>) -> SyncStatus {
     SyncStatus {
         in_sync: c.in_sync,
         restoring: c.is_restoring,
-        out_of_sync_cause: c.sync_wait_reason.map(|w| w.name().to_owned()),
+        out_of_sync_cause: c.sync_wait_reason.map(|w| w.into_str().to_owned()),
         awaited_peers: c.peers_with_incoming_resync_pending.iter().map(|n| node_name(names, *n)).collect(),
         is_table_full: c.is_table_full,
         ..SyncStatus::default()

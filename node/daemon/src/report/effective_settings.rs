@@ -361,9 +361,9 @@ fn replication_settings(settings: &ReplicationSettings) -> [(&'static str, Strin
     [
         ("heartbeat_interval_ms", format!("{heartbeat_interval_ms} ms")),
         ("heartbeat_misses", heartbeat_misses.to_string()),
-        ("setup_ack", setup_ack.name().to_owned()),
+        ("setup_ack", setup_ack.into_str().to_owned()),
         ("setup_ack_timeout_ms", format!("{setup_ack_timeout_ms} ms")),
-        ("setup_ack_on_timeout", setup_ack_on_timeout.name().to_owned()),
+        ("setup_ack_on_timeout", setup_ack_on_timeout.into_str().to_owned()),
         ("park_ms", parking),
         ("protocols", describe_protocols(replicated_protocols)),
         ("min_age_s", format!("{min_age_s} s")),

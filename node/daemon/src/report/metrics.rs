@@ -451,7 +451,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             set_metric("helper_gates_total", &labels, count as f64);
         }
         for reason in AlgRefusal::ALL {
-            let labels = [("worker", label.as_str()), ("reason", reason.name())];
+            let labels = [("worker", label.as_str()), ("reason", reason.into_str())];
             set_metric(
                 "helper_refused_total",
                 &labels,
@@ -459,7 +459,7 @@ fn set_engine_metrics(node: &Node, snapshot: &MetricsSnapshot) {
             );
         }
         for cause in EndReason::ALL {
-            let labels = [("worker", label.as_str()), ("cause", cause.name())];
+            let labels = [("worker", label.as_str()), ("cause", cause.into_str())];
             set_metric(
                 "sessions_ended_total",
                 &labels,

@@ -188,7 +188,7 @@ impl Node {
             version: api::Version::current().version,
             node: self.name(),
             node_id: self.id(),
-            role: self.core.config.role.name().into(),
+            role: self.core.config.role.into_str().into(),
             pid: std::process::id(),
             uptime_s: self.core.clock.elapsed().as_secs_f64(),
             policy_revision: policy.as_ref().map(|p| p.policy.revision()),

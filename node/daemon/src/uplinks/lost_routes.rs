@@ -3,7 +3,7 @@
 
 use super::family_name;
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
 use tidegate_health::uplink::TICK_MS;
@@ -49,11 +49,7 @@ impl LostRouteDetector {
                     format!("an {} default route through port {} {outcome}", family_name(is_v6), port.name)
                 };
                 if std::mem::replace(&mut history.is_reported, is_lost) != is_lost {
-                    core.journal.record(JournalEvent::UplinkChanged {
-                        event_type: event_type.to_owned(),
-                        text: text(),
-                        cause: String::new(),
-                    });
+                    core.journal.record(event::uplink_changed(event_type, text(), ""));
                 }
                 missing.extend(is_lost.then(text));
             }

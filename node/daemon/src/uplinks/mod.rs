@@ -9,7 +9,7 @@ mod sources;
 pub(crate) use echo::PROBE_MARK;
 
 use crate::core::NodeCore;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use crate::core::problems::ProblemRegistry;
 use crate::node::Node;
 use futures::future::join_all;
@@ -179,7 +179,7 @@ impl Uplinks {
             lossy.extend(is_lossy.then(|| text.clone()));
             let cause = status.reason.clone().unwrap_or_default();
             if self.announced_states.insert(probe.label(), text.clone()).as_ref() != Some(&text) {
-                core.journal.record(JournalEvent::UplinkChanged { event_type, text, cause });
+                core.journal.record(event::uplink_changed(&event_type, text, &cause));
             }
         }
         problems.replace(Condition::UplinkLossy, &lossy);

@@ -1,11 +1,12 @@
 //! Tests the mirror with tables that need many dump messages, and that change while they are dumped.
 
 use super::incremental::contents;
-use super::route_lookup::{LcgRng, set_up_router};
+use super::route_lookup::set_up_router;
 use super::*;
 use std::io::Write;
 use std::process::Stdio;
 use std::sync::Arc;
+use tidegate_test_support::SeededRng;
 
 const STABLE_ROUTES: u32 = 4_000;
 const CHANGING_ROUTES: u64 = 1_000;
@@ -34,9 +35,9 @@ fn start_churn(lab: &MirrorLab) -> (Arc<()>, std::thread::JoinHandle<()>) {
     let is_running = Arc::downgrade(&running);
     let thread = std::thread::spawn(move || {
         let (mut input, mut rng, mut exists) =
-            (ip.stdin.take().unwrap(), LcgRng(7), [false; CHANGING_ROUTES as usize]);
+            (ip.stdin.take().unwrap(), SeededRng::new(7), [false; CHANGING_ROUTES as usize]);
         while is_running.strong_count() > 0 {
-            let n = rng.next_below(CHANGING_ROUTES) as usize;
+            let n = rng.below(CHANGING_ROUTES) as usize;
             exists[n] = !exists[n];
             let verb = if exists[n] { "add" } else { "del" };
             let lines = format!(

@@ -1,9 +1,10 @@
 //! Tests that the mirror reads the kernel's IPsec policies.
 
-use super::route_lookup::{LcgRng, run_in_namespace};
+use super::route_lookup::run_in_namespace;
 use super::*;
 use tidegate_dataplane::addr::{ICMP_ECHO_PSEUDO_PORT, Tuple, proto};
 use tidegate_dataplane::route::PacketTuples;
+use tidegate_test_support::SeededRng;
 
 const ESP: &str = "tmpl src 10.9.0.1 dst 10.9.0.2 proto esp mode tunnel";
 
@@ -84,7 +85,7 @@ fn defaults_and_equal_priorities_match_the_kernel() {
         "src 10.9.0.0/24 dst 10.9.0.0/24",
     ];
     lab.run_mirror(|mirror| async move {
-        let (mut rng, mut history) = (LcgRng(5), String::new());
+        let (mut rng, mut history) = (SeededRng::new(5), String::new());
         for step in 0..400 {
             let command = match step % 10 {
                 0 => "flush".to_owned(),

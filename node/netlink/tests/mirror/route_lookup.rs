@@ -10,24 +10,10 @@ use std::time::Duration;
 use tidegate_dataplane::addr::proto;
 use tidegate_dataplane::route::{PortId, Route, RouteKey, RouteSnapshot};
 use tidegate_netlink::MirrorHandle;
+use tidegate_test_support::SeededRng;
 
 /// The egress interface and gateway of a packet, or `None` if the packet is dropped.
 type LookupResult = Option<(String, Option<String>)>;
-
-pub(super) struct LcgRng(pub(super) u64);
-
-impl LcgRng {
-    /// Returns a pseudorandom number in `0..upper_bound`.
-    pub(super) fn next_below(&mut self, upper_bound: u64) -> u64 {
-        // An LCG with PCG's multiplier and increment. Only the high bits are random enough to use.
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % upper_bound
-    }
-
-    pub(super) fn choose<'a>(&mut self, options: &[&'a str]) -> &'a str {
-        options[self.next_below(options.len() as u64) as usize]
-    }
-}
 
 /// Sets up the namespace as a kernel router with three interfaces and their addresses.
 pub(super) fn set_up_router(lab: &MirrorLab) {
@@ -85,11 +71,11 @@ pub(super) fn run_in_namespace(lab: &MirrorLab, program: &str, arguments: &[&str
 }
 
 /// Generates random routes and rules as input for `ip -batch`.
-fn random_routes_and_rules(rng: &mut LcgRng, v6: bool) -> String {
+fn random_routes_and_rules(rng: &mut SeededRng, v6: bool) -> String {
     let mut batch = String::new();
     let gateway = |n: u64| if v6 { format!("fd09:{n}::9") } else { format!("10.9.{n}.9") };
-    let net = |rng: &mut LcgRng| {
-        let (bits, length) = (rng.next_below(8), rng.next_below(4));
+    let net = |rng: &mut SeededRng| {
+        let (bits, length) = (rng.below(8), rng.below(4));
         let bits = bits >> (3 - length) << (3 - length);
         match v6 {
             true => format!("fd{:02x}::/{}", 0x40 + 8 * bits, 10 + length),
@@ -98,18 +84,18 @@ fn random_routes_and_rules(rng: &mut LcgRng, v6: bool) -> String {
     };
     let mut has_source_by_prefix = std::collections::BTreeMap::new();
     for _ in 0..16 {
-        let (table, metric) = (rng.choose(&["main", "100", "101"]), 1 + rng.next_below(3));
-        let (to, n) = (net(rng), rng.next_below(3));
-        let kind = if rng.next_below(8) == 0 {
+        let (table, metric) = (rng.choose(&["main", "100", "101"]), 1 + rng.below(3));
+        let (to, n) = (net(rng), rng.below(3));
+        let kind = if rng.below(8) == 0 {
             rng.choose(&["blackhole", "unreachable", "prohibit", "throw"])
         } else {
             ""
         };
-        let next_hop_args = match rng.next_below(8) {
+        let next_hop_args = match rng.below(8) {
             _ if !kind.is_empty() => String::new(),
             0 => format!("nexthop via {} nexthop via {}", gateway(0), gateway(1)),
             // The fourth nexthop ID is a group.
-            1 => format!("nhid {}", if v6 { 20 } else { 10 } + rng.next_below(4)),
+            1 => format!("nhid {}", if v6 { 20 } else { 10 } + rng.below(4)),
             2 if v6 => format!("from {} via {}", net(rng), gateway(n)),
             2 => format!("via inet6 fd09:{n}::9 dev a{n}"),
             _ => format!("via {} dev a{n}", gateway(n)),
@@ -121,13 +107,13 @@ fn random_routes_and_rules(rng: &mut LcgRng, v6: bool) -> String {
         }
         let _ = writeln!(batch, "route add {kind} {to} table {table} metric {metric} {next_hop_args}");
     }
-    for priority in 100..102 + rng.next_below(4) {
+    for priority in 100..102 + rng.below(4) {
         let mut rule = format!("rule add priority {priority} ");
         rule += rng.choose(&["", "", "not "]);
-        let _ = match rng.next_below(6) {
+        let _ = match rng.below(6) {
             0 => write!(rule, "from {}", net(rng)),
             1 => write!(rule, "to {}", net(rng)),
-            2 => write!(rule, "iif a{}", rng.next_below(3)),
+            2 => write!(rule, "iif a{}", rng.below(3)),
             _ => write!(rule, "from all"),
         };
         rule += rng.choose(&["", "", " ipproto tcp", " ipproto udp"]);
@@ -204,7 +190,7 @@ fn mirror_lookups_match_kernel_lookups() {
     let lab = &MirrorLab::new();
     set_up_router(lab);
     lab.run_mirror_with_ports((0..3).map(port_binding).collect(), |mirror| async move {
-        let mut rng = LcgRng(21);
+        let mut rng = SeededRng::new(21);
         for round in 0..12 {
             let compat = format!("net.ipv4.nexthop_compat_mode={}", round % 2);
             run_in_namespace(lab, "sysctl", &["-qw", &compat]).unwrap();
@@ -242,7 +228,7 @@ fn mirror_lookups_match_kernel_lookups() {
     });
 }
 
-fn compare_lookups(lab: &MirrorLab, mirror: &MirrorHandle, rng: &mut LcgRng) {
+fn compare_lookups(lab: &MirrorLab, mirror: &MirrorHandle, rng: &mut SeededRng) {
     let snapshot = mirror.subscribe_updates().borrow().snapshot.clone();
     let dump_routes = || {
         ["-4", "-6"]
@@ -252,15 +238,14 @@ fn compare_lookups(lab: &MirrorLab, mirror: &MirrorHandle, rng: &mut LcgRng) {
     let dump_rules = || ["-4", "-6"].map(|f| run_in_namespace(lab, "ip", &[f, "rule"]).unwrap()).concat();
     for n in 0..60 {
         let mut random_address = || match n % 2 {
-            0 => format!("10.{}.7.7", 128 + 16 * rng.next_below(8)),
-            _ => format!("fd{:02x}::7", 0x40 + 8 * rng.next_below(8)),
+            0 => format!("10.{}.7.7", 128 + 16 * rng.below(8)),
+            _ => format!("fd{:02x}::7", 0x40 + 8 * rng.below(8)),
         };
         let (src, dst) = (random_address(), random_address());
         let key = RouteKey {
-            protocol: [proto::TCP, proto::UDP, [proto::ICMP, proto::ICMPV6][n % 2]]
-                [rng.next_below(3) as usize],
-            ports: [(); 2].map(|()| 24 + rng.next_below(5) as u16),
-            ..RouteKey::between(addr(&src), addr(&dst), Some(PortId(rng.next_below(3) as u8)))
+            protocol: [proto::TCP, proto::UDP, [proto::ICMP, proto::ICMPV6][n % 2]][rng.below(3) as usize],
+            ports: [(); 2].map(|()| 24 + rng.below(5) as u16),
+            ..RouteKey::between(addr(&src), addr(&dst), Some(PortId(rng.below(3) as u8)))
         };
         let (mirror_results, kernel_result) = (mirror_lookup(&snapshot, &key), kernel_lookup(lab, &key));
         assert!(

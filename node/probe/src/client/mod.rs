@@ -162,7 +162,7 @@ impl ProbeClient {
     }
 
     fn register_flow(&self, protocol: Protocol, local: SocketAddr, server: SocketAddr) -> usize {
-        let name = format!("{} {local} > {server}", protocol.name());
+        let name = format!("{} {local} > {server}", protocol.into_str());
         let silence_threshold = MIN_FLOW_SILENCE_THRESHOLD.max(self.config.send_interval * 5);
         self.shared
             .with_stats(|stats, now| stats.add_flow(FlowStats::new(name, protocol, silence_threshold, now)))

@@ -225,7 +225,7 @@ fn validate_admission_request(
     if let Some(token) = shared.cluster_state.borrow().tokens.get(&request.token)
         && token.role != request.role
     {
-        let (token, node) = (token.role.name(), request.role.name());
+        let (token, node) = (token.role.into_str(), request.role.into_str());
         return invalid(format!(
             "role mismatch: the join token is for a {token}, but the joining member is configured as a \
              {node}. Create a token with `tidegate cluster token create --role {node}`"

@@ -155,7 +155,7 @@ pub(crate) async fn join_cluster(
 ) -> Result<LocalClusterMember, MemberOpenError> {
     checks::check_name(&join_options.node_name).map_err(MemberOpenError::Invalid)?;
     if join_options.token.role != join_options.role {
-        let (token, node) = (join_options.token.role.name(), join_options.role.name());
+        let (token, node) = (join_options.token.role.into_str(), join_options.role.into_str());
         return Err(MemberOpenError::Invalid(format!(
             "role mismatch: the join token is for the role `{token}`, but this member has the role \
              `{node}`. Create a token with `tidegate cluster token create --role {node}`"

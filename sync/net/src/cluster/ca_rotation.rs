@@ -87,7 +87,7 @@ pub(crate) fn stage_offered_ca(shared: &SharedMemberState, offer: &CaOffer) -> R
         return Err(format!(
             "role mismatch: that node runs with the role `{}`, but `tidegate cluster members` lists it with \
              a different role",
-            shared.role.name()
+            shared.role.into_str()
         ));
     }
     shared

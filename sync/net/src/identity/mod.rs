@@ -108,7 +108,7 @@ impl From<&MemberIdentity> for IdentityFile {
             cluster_name: identity.cluster_name.clone(),
             node: identity.node_id.0,
             node_name: identity.node_name.clone(),
-            role: identity.role.name().to_owned(),
+            role: identity.role.into_str().to_owned(),
             addresses: identity.addresses.clone(),
             cluster_generation: identity.recovery_generation,
             store_id: identity.store_id.to_string(),
@@ -125,7 +125,7 @@ impl IdentityFile {
                 self.file_format_version
             ));
         }
-        let role = [Role::Node, Role::Witness].into_iter().find(|role| role.name() == self.role);
+        let role = [Role::Node, Role::Witness].into_iter().find(|role| role.into_str() == self.role);
         Ok(MemberIdentity {
             cluster_id: ClusterId::parse(&self.cluster_id).ok_or("`cluster` is not a valid cluster ID")?,
             cluster_name: self.cluster_name,

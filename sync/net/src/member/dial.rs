@@ -13,7 +13,6 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tidegate_sync::cluster::{Member, NodeId};
 use tokio::time::{Instant, timeout};
@@ -109,7 +108,6 @@ fn record_dial_failure(
     error: String,
     dialling_since: Instant,
 ) {
-    peer.failed_dial_rounds.fetch_add(1, Relaxed);
     let log_suffix = settings.connect_failure_log_suffix;
     let is_new = peer.last_dial().error.replace(error.clone()).as_ref() != Some(&error);
     if dialling_since.elapsed() < QUIET_RETRY_TIME {

@@ -1,7 +1,6 @@
 //! Per-peer state for outbound connections.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tidegate_sync::cluster::{Member, NodeId};
@@ -17,8 +16,6 @@ pub(crate) struct PeerDialState {
     pub(super) addresses: watch::Sender<Vec<SocketAddr>>,
     /// Notified when the peer connects to this node, to cut the dial backoff short.
     pub(crate) inbound_connection_notify: Notify,
-    /// Number of dial rounds in which all of the peer's addresses failed.
-    pub(crate) failed_dial_rounds: AtomicU64,
     last_dial: Mutex<LastDialResult>,
     preferred_address_since: Mutex<Option<(IpAddr, Instant)>>,
     peer_removed_signal: watch::Sender<bool>,
@@ -30,7 +27,6 @@ impl PeerDialState {
             id,
             addresses: watch::Sender::new(member.addresses.clone()),
             inbound_connection_notify: Notify::new(),
-            failed_dial_rounds: AtomicU64::new(0),
             last_dial: Mutex::default(),
             preferred_address_since: Mutex::default(),
             peer_removed_signal: watch::Sender::new(false),

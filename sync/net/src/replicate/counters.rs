@@ -4,7 +4,6 @@ use super::silence::SilenceDetector;
 use crate::member::counters::increment;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use tidegate_dataplane::time::Now;
 use tidegate_sync::replication::heartbeat::MAX_HEARTBEAT_PATHS;
 use tidegate_sync::replication::path_loss::HeartbeatCounts;
 
@@ -13,16 +12,9 @@ use tidegate_sync::replication::path_loss::HeartbeatCounts;
 pub(crate) struct PeerCounters {
     pub(crate) bytes_sent: AtomicU64,
     pub(crate) bytes_received: AtomicU64,
-    pub(crate) batches_sent: AtomicU64,
-    pub(crate) batches_received: AtomicU64,
-    pub(crate) acks_sent: AtomicU64,
-    pub(crate) acks_received: AtomicU64,
     pub(crate) messages_discarded: AtomicU64,
     pub(crate) links_established: AtomicU64,
-    pub(crate) links_replaced: AtomicU64,
     pub(crate) protocol_violations: AtomicU64,
-    pub(crate) heartbeats_sent: AtomicU64,
-    pub(crate) heartbeat_send_errors: AtomicU64,
     pub(crate) heartbeats_received: AtomicU64,
     pub(crate) heartbeats_stale: AtomicU64,
     pub(crate) heartbeats_forged: AtomicU64,
@@ -45,15 +37,12 @@ impl Default for PathCounterTable {
 pub(crate) struct HeartbeatPathCounters {
     pub(crate) heartbeats_received: AtomicU64,
     pub(crate) heartbeats_lost: AtomicU64,
-    /// Arrival time of the latest heartbeat, in milliseconds on the node's clock.
-    pub(crate) last_received_ms: AtomicU64,
 }
 
 impl HeartbeatPathCounters {
-    pub(crate) fn record_heartbeat(&self, lost: u64, now: Now) {
+    pub(crate) fn record_heartbeat(&self, lost: u64) {
         increment(&self.heartbeats_received);
         self.heartbeats_lost.fetch_add(lost, Relaxed);
-        self.last_received_ms.store(now.0, Relaxed);
     }
 }
 
@@ -93,62 +82,27 @@ pub struct PeerTransportStats {
     pub last_error: Option<String>,
     /// QUIC's estimate of the round-trip time, in microseconds.
     pub rtt_us: Option<u64>,
-    /// Packets sent on the current outbound connection.
-    pub packets_sent: u64,
-    /// Packets lost on the current outbound connection.
-    pub packets_lost: u64,
     /// Bytes of record batches passed to QUIC.
     pub bytes_sent: u64,
     /// Bytes of record batches received.
     pub bytes_received: u64,
-    /// Record batches passed to QUIC.
-    pub batches_sent: u64,
-    pub batches_received: u64,
-    /// Acknowledgements passed to QUIC.
-    pub acks_sent: u64,
-    /// Acknowledgements received.
-    pub acks_received: u64,
     /// Outgoing messages discarded because they were empty or too large.
     pub messages_discarded: u64,
     /// Number of times that the link came up.
     pub links_established: u64,
-    /// Links that ended because the peer opened a newer connection.
-    pub links_replaced: u64,
-    /// Rounds of connection attempts in which none of the peer's addresses could be connected to.
-    pub failed_dial_rounds: u64,
     /// Links or connections closed because the peer violated the protocol.
     pub protocol_violations: u64,
-    /// Heartbeat packets sent, summed over all paths. Includes packets that a drill dropped or delayed.
-    pub heartbeats_sent: u64,
-    /// Heartbeat packets that the kernel refused to send.
-    pub heartbeat_send_errors: u64,
     /// Heartbeats received. A heartbeat that arrives over several paths counts once.
     pub heartbeats_received: u64,
     /// Duplicate or late heartbeats, which were not newer than the latest one on their path.
     pub heartbeats_stale: u64,
     /// Heartbeats that named the peer's key but had an invalid MAC, invalid contents or the wrong sender.
     pub heartbeats_forged: u64,
-    /// The paths on which heartbeats have been received.
-    pub heartbeat_paths: Vec<HeartbeatPathStats>,
     /// This node's addresses at which the peer's heartbeats do not arrive. Empty if the peer has fewer addresses,
     /// and so may not be on all networks.
     pub silent_local_addresses: Vec<IpAddr>,
     /// This node's addresses at which many of the peer's heartbeats are lost.
     pub lossy_local_addresses: Vec<IpAddr>,
-}
-
-/// Receive statistics for one heartbeat path, which is a pair of addresses.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct HeartbeatPathStats {
-    /// The peer's address.
-    pub peer_address: Option<SocketAddr>,
-    /// This node's address.
-    pub local_address: Option<SocketAddr>,
-    pub heartbeats_received: u64,
-    /// Heartbeats lost, as detected from gaps in the sequence numbers.
-    pub heartbeats_lost: u64,
-    /// Time since the latest heartbeat, in milliseconds.
-    pub last_heartbeat_age_ms: u64,
 }
 
 impl PeerCounters {
@@ -159,26 +113,5 @@ impl PeerCounters {
             received: paths.clone().map(|it| it.heartbeats_received.load(Relaxed)).sum(),
             lost: paths.map(|it| it.heartbeats_lost.load(Relaxed)).fold(0, u64::saturating_add),
         }
-    }
-
-    /// Returns statistics for the paths that have received a heartbeat. A path's number is
-    /// `peer_socket_index * local_addresses.len() + local_address_index`.
-    pub(crate) fn heartbeat_path_stats(
-        &self,
-        peer_addresses: &[SocketAddr],
-        local_addresses: &[SocketAddr],
-        now: Now,
-    ) -> Vec<HeartbeatPathStats> {
-        let paths = self.heartbeat_paths.0.iter().enumerate();
-        let active_paths = paths.filter(|(_, path)| path.heartbeats_received.load(Relaxed) > 0);
-        active_paths
-            .map(|(number, path)| HeartbeatPathStats {
-                peer_address: peer_addresses.get(number / local_addresses.len().max(1)).copied(),
-                local_address: local_addresses.get(number % local_addresses.len().max(1)).copied(),
-                heartbeats_received: path.heartbeats_received.load(Relaxed),
-                heartbeats_lost: path.heartbeats_lost.load(Relaxed),
-                last_heartbeat_age_ms: now.ms_since(Now(path.last_received_ms.load(Relaxed))),
-            })
-            .collect()
     }
 }

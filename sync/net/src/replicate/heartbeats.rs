@@ -168,17 +168,14 @@ impl HeartbeatThread {
     fn send_to_peers(&mut self, sockets: &[UdpSocket]) {
         self.last_sent_sequence += 1;
         let impairments = &self.transport.local_member.options.impairments;
-        let mut transmit =
-            |socket: usize, to: SocketAddr, packet: &[u8]| match impairments.outbound_verdict(to.ip()) {
-                PacketVerdict::Send => {
-                    sockets.get(socket).is_some_and(|socket| socket.send_to(packet, to).is_ok())
-                }
-                PacketVerdict::Drop => true,
-                PacketVerdict::Delay(delay) => {
-                    self.delay_queue.push(Instant::now() + delay, socket, to, packet);
-                    true
-                }
-            };
+        let mut transmit = |socket: usize, to: SocketAddr, packet: &[u8]| match impairments
+            .outbound_verdict(to.ip())
+        {
+            // Treat a send error (no route, full queue) as ordinary packet loss.
+            PacketVerdict::Send => _ = sockets.get(socket).map(|socket| socket.send_to(packet, to)),
+            PacketVerdict::Drop => {}
+            PacketVerdict::Delay(delay) => self.delay_queue.push(Instant::now() + delay, socket, to, packet),
+        };
         for peer in &self.keys.send_keys {
             send_on_paths(peer, &self.outgoing_heartbeat, self.last_sent_sequence, &mut transmit);
         }
@@ -227,7 +224,7 @@ impl HeartbeatThread {
         };
         let now = self.transport.now();
         if let Some(path) = counters.heartbeat_paths.0.get(usize::from(header.path_index)) {
-            path.record_heartbeat(lost, now);
+            path.record_heartbeat(lost);
         }
         let heartbeat = match Heartbeat::decode(bytes) {
             Ok(decoded) if decoded.sender == receive_key.incarnation => decoded,
@@ -246,24 +243,19 @@ impl HeartbeatThread {
     }
 }
 
-/// Encodes and authenticates the heartbeat for each path to `peer`, and passes the packet to `transmit`,
-/// which returns false if sending failed.
+/// Encodes and authenticates the heartbeat for each path to `peer`, and passes the packet to `transmit`.
 fn send_on_paths(
     peer: &SendKey,
     heartbeat: &Heartbeat,
     sequence: u64,
-    transmit: &mut impl FnMut(usize, SocketAddr, &[u8]) -> bool,
+    transmit: &mut impl FnMut(usize, SocketAddr, &[u8]),
 ) {
     let mut bytes = [0; MAX_SENT_HEARTBEAT_BYTES];
     for (socket, to, path) in &peer.heartbeat_paths {
         let length = heartbeat
             .encode(HeartbeatHeader { path_index: *path, key_id: peer.mac_key.key_id, sequence }, &mut bytes);
         peer.mac_key.sign(&mut bytes[..length]);
-        match transmit(*socket, *to, &bytes[..length]) {
-            true => increment(&peer.counters.heartbeats_sent),
-            // Treat a send error (no route, full queue) as ordinary packet loss.
-            false => increment(&peer.counters.heartbeat_send_errors),
-        }
+        transmit(*socket, *to, &bytes[..length]);
     }
 }
 

@@ -68,7 +68,6 @@ pub(crate) struct SendKey {
     pub(crate) mac_key: MacKey,
     /// For each path: the local socket index, the peer's address and the path number.
     pub(crate) heartbeat_paths: Vec<(usize, SocketAddr, u8)>,
-    pub(crate) counters: Arc<PeerCounters>,
 }
 
 impl SendKey {
@@ -79,7 +78,6 @@ impl SendKey {
         mac_key: MacKey,
         local_addresses: &[SocketAddr],
         peer_addresses: &[SocketAddr],
-        counters: Arc<PeerCounters>,
     ) -> Self {
         let pairs = local_addresses.iter().enumerate().flat_map(|(socket, local)| {
             peer_addresses.iter().enumerate().map(move |(peer_index, to)| (socket, local, peer_index, to))
@@ -90,7 +88,7 @@ impl SendKey {
             .filter(|(_, _, path)| *path < MAX_HEARTBEAT_PATHS)
             .map(|(socket, to, path)| (socket, to, path as u8))
             .collect();
-        SendKey { peer_incarnation, mac_key, heartbeat_paths, counters }
+        SendKey { peer_incarnation, mac_key, heartbeat_paths }
     }
 }
 
@@ -216,13 +214,7 @@ mod tests {
         let local_addresses = ["127.0.0.1:1".parse().unwrap(), "[::1]:1".parse().unwrap()];
         let peer_addresses = ["[::1]:9".parse().unwrap(), "127.0.0.1:9".parse().unwrap()];
         let incarnation = NodeIncarnation { node: 2, incarnation: 5 };
-        let send_key = SendKey::new(
-            incarnation,
-            MacKey::new([90; 40]),
-            &local_addresses,
-            &peer_addresses,
-            Arc::default(),
-        );
+        let send_key = SendKey::new(incarnation, MacKey::new([90; 40]), &local_addresses, &peer_addresses);
         assert_eq!(send_key.heartbeat_paths, [(0, peer_addresses[1], 1), (1, peer_addresses[0], 2)]);
         ring.set_send_key(send_key);
         ring.add_receive_key(test_receive_key(6, 80));

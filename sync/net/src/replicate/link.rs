@@ -9,7 +9,7 @@ use super::interfaces::{ACK_QUEUE_CAPACITY, BATCH_QUEUE_CAPACITY, FrameSender, P
 use super::lossy_path::PathMonitor;
 use super::setup::dial;
 use super::shared::{PeerConnection, ReplicationPeer, SharedTransportState};
-use super::stream::{self, StreamError, StreamKind, StreamMeter};
+use super::stream::{self, StreamError, StreamKind};
 use crate::member::counters::increment;
 use crate::member::tls::describe_connection_error;
 use crate::quic::endpoint::CloseCode;
@@ -179,22 +179,17 @@ fn record_link_down(
     message: &str,
 ) {
     let message = sanitize_for_log(message, 400);
-    match end {
-        LinkDownReason::Violation(_) => {
-            increment(&peer.counters.protocol_violations);
-            increment(&transport.local_member.counters.messages_refused);
-            if let Some(suppressed) = transport
-                .local_member
-                .try_acquire_log_suffix(&format!("sync violation {}", peer.dial_state.id))
-            {
-                tracing::warn!(
-                    "closed the replication link to node {} after a protocol violation: {message}{suppressed}",
-                    peer.dial_state.id
-                );
-            }
+    if let LinkDownReason::Violation(_) = end {
+        increment(&peer.counters.protocol_violations);
+        increment(&transport.local_member.counters.messages_refused);
+        if let Some(suppressed) =
+            transport.local_member.try_acquire_log_suffix(&format!("sync violation {}", peer.dial_state.id))
+        {
+            tracing::warn!(
+                "closed the replication link to node {} after a protocol violation: {message}{suppressed}",
+                peer.dial_state.id
+            );
         }
-        LinkDownReason::Replaced(_) => increment(&peer.counters.links_replaced),
-        _ => {}
     }
     if let Some(suppressed) =
         transport.local_member.try_acquire_log_suffix(&format!("sync link {}", peer.dial_state.id))
@@ -282,20 +277,10 @@ async fn run_link(
     let (outbound, inbound, counters) = (&outbound_side.connection, &inbound_side.connection, &peer.counters);
     tasks.spawn(stream::read_record_streams(inbound.clone(), receivers.record_receivers, counters.clone()));
     tasks.spawn(stream::read_acks(outbound.clone(), receivers.ack_receiver, counters.clone()));
-    tasks.spawn(stream::write_stream(
-        inbound.clone(),
-        StreamKind::Acks,
-        ack_rx,
-        StreamMeter::for_sent_acks(counters),
-    ));
+    tasks.spawn(stream::write_stream(inbound.clone(), StreamKind::Acks, ack_rx, counters.clone()));
     for (worker, queue) in batch_queues.into_iter().enumerate() {
         let kind = StreamKind::Records(worker as u16);
-        tasks.spawn(stream::write_stream(
-            outbound.clone(),
-            kind,
-            queue,
-            StreamMeter::for_sent_batches(counters),
-        ));
+        tasks.spawn(stream::write_stream(outbound.clone(), kind, queue, counters.clone()));
     }
     let end = tokio::select! {
         // A peer that moves closes the old connections right after it has opened the new one.

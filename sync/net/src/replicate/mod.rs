@@ -31,7 +31,7 @@ mod snapshots;
 mod stream;
 mod transport;
 
-pub use counters::{HeartbeatPathStats, PeerTransportStats, TransportStats};
+pub use counters::{PeerTransportStats, TransportStats};
 pub use interfaces::{
     ACK_QUEUE_CAPACITY, BATCH_QUEUE_CAPACITY, FrameReceiver, FrameSender, HEARTBEATS_PER_INTERVAL,
     HeartbeatHandler, LinkObserver, LinkReceivers, MAX_ACK_BYTES, MAX_BATCH_BYTES, MAX_RECORD_STREAMS,

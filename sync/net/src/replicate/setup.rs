@@ -53,13 +53,11 @@ async fn set_up_outbound(
     let mac_key =
         MacKey::derive(&connection, shared.id, id).map_err(|reason| DialError::Failed(reason.to_owned()))?;
     let incarnation = NodeIncarnation { node: peer.node, incarnation: greeting.incarnation };
-    let counters = peer.counters.clone();
     transport.heartbeat_keys.set_send_key(SendKey::new(
         incarnation,
         mac_key,
         &transport.bound_heartbeat_addresses,
         &greeting.heartbeat_addresses,
-        counters,
     ));
     Ok(PeerConnection { connection, greeting, process_instance_id: accepted.peer_hello.process_id })
 }

@@ -66,7 +66,7 @@ impl ReplicationPeer {
         self.status.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    fn stats(&self, local_addresses: &[SocketAddr], now: Now) -> PeerTransportStats {
+    fn stats(&self, local_addresses: &[SocketAddr]) -> PeerTransportStats {
         let (status, last_dial) = (self.status(), self.dial_state.last_dial().clone());
         let counters = &*self.counters;
         let get = |counter: &AtomicU64| counter.load(Relaxed);
@@ -77,21 +77,11 @@ impl ReplicationPeer {
             address: last_dial.address,
             last_error: last_dial.error,
             rtt_us: path.map(|p| u64::try_from(p.rtt.as_micros()).unwrap_or(u64::MAX)),
-            packets_sent: path.map_or(0, |p| p.sent_packets),
-            packets_lost: path.map_or(0, |p| p.lost_packets),
             bytes_sent: get(&counters.bytes_sent),
             bytes_received: get(&counters.bytes_received),
-            batches_sent: get(&counters.batches_sent),
-            batches_received: get(&counters.batches_received),
-            acks_sent: get(&counters.acks_sent),
-            acks_received: get(&counters.acks_received),
             messages_discarded: get(&counters.messages_discarded),
             links_established: get(&counters.links_established),
-            links_replaced: get(&counters.links_replaced),
-            failed_dial_rounds: get(&self.dial_state.failed_dial_rounds),
             protocol_violations: get(&counters.protocol_violations),
-            heartbeats_sent: get(&counters.heartbeats_sent),
-            heartbeat_send_errors: get(&counters.heartbeat_send_errors),
             heartbeats_received: get(&counters.heartbeats_received),
             heartbeats_stale: get(&counters.heartbeats_stale),
             heartbeats_forged: get(&counters.heartbeats_forged),
@@ -105,7 +95,6 @@ impl ReplicationPeer {
                 .map(|(_, address)| address.ip())
                 .collect(),
             lossy_local_addresses: status.lossy_local_addresses.clone(),
-            heartbeat_paths: counters.heartbeat_path_stats(&status.heartbeat_addresses, local_addresses, now),
         }
     }
 }
@@ -193,10 +182,9 @@ impl SharedTransportState {
     /// Returns a snapshot of the statistics for all peers.
     pub(crate) fn stats(&self) -> TransportStats {
         let peers: Vec<Arc<ReplicationPeer>> = self.peers().values().cloned().collect();
-        let now = self.now();
         TransportStats {
             heartbeat_addresses: self.advertised_heartbeat_addresses.clone(),
-            peers: peers.iter().map(|peer| peer.stats(&self.advertised_heartbeat_addresses, now)).collect(),
+            peers: peers.iter().map(|peer| peer.stats(&self.advertised_heartbeat_addresses)).collect(),
             heartbeats_malformed: self.socket_counters.malformed.load(Relaxed),
             heartbeats_unknown_key: self.socket_counters.unknown_key.load(Relaxed),
             connections_refused: self.connections_refused.load(Relaxed),

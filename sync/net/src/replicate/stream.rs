@@ -52,47 +52,6 @@ fn stream_closed_error(error: impl std::fmt::Display) -> StreamError {
     StreamError::Closed(error.to_string())
 }
 
-/// Counts the messages and bytes on one kind of stream.
-pub(super) struct StreamMeter {
-    counters: Arc<PeerCounters>,
-    select_message_and_byte_counters: fn(&PeerCounters) -> (&AtomicU64, Option<&AtomicU64>),
-}
-
-impl StreamMeter {
-    pub(super) fn for_sent_batches(counters: &Arc<PeerCounters>) -> Self {
-        StreamMeter {
-            counters: counters.clone(),
-            select_message_and_byte_counters: |c| (&c.batches_sent, Some(&c.bytes_sent)),
-        }
-    }
-
-    pub(super) fn for_received_batches(counters: &Arc<PeerCounters>) -> Self {
-        StreamMeter {
-            counters: counters.clone(),
-            select_message_and_byte_counters: |c| (&c.batches_received, Some(&c.bytes_received)),
-        }
-    }
-
-    pub(super) fn for_sent_acks(counters: &Arc<PeerCounters>) -> Self {
-        StreamMeter { counters: counters.clone(), select_message_and_byte_counters: |c| (&c.acks_sent, None) }
-    }
-
-    pub(super) fn for_received_acks(counters: &Arc<PeerCounters>) -> Self {
-        StreamMeter {
-            counters: counters.clone(),
-            select_message_and_byte_counters: |c| (&c.acks_received, None),
-        }
-    }
-
-    fn record_message(&self, length: usize) {
-        let (messages, bytes) = (self.select_message_and_byte_counters)(&self.counters);
-        increment(messages);
-        if let Some(bytes) = bytes {
-            bytes.fetch_add(length as u64, Relaxed);
-        }
-    }
-}
-
 /// The purpose of a stream.
 #[derive(Clone, Copy)]
 pub(super) enum StreamKind {
@@ -113,6 +72,12 @@ impl StreamKind {
         }
     }
 
+    fn count_record_bytes(self, counter: &AtomicU64, bytes: usize) {
+        if let StreamKind::Records(_) = self {
+            counter.fetch_add(bytes as u64, Relaxed);
+        }
+    }
+
     fn max_message_bytes(self) -> usize {
         match self {
             StreamKind::Records(_) => MAX_BATCH_BYTES,
@@ -127,7 +92,7 @@ pub(super) async fn write_stream(
     connection: Connection,
     kind: StreamKind,
     mut queue: Receiver<Vec<u8>>,
-    meter: StreamMeter,
+    counters: Arc<PeerCounters>,
 ) -> Result<(), StreamError> {
     let mut stream = connection.open_uni().await.map_err(stream_closed_error)?;
     // Send the header now, so that the peer learns of the stream before the first batch.
@@ -137,10 +102,10 @@ pub(super) async fn write_stream(
     while queue.recv_many(&mut messages, MAX_MESSAGES_PER_WRITE).await > 0 {
         for message in messages.drain(..) {
             if message.is_empty() || message.len() > kind.max_message_bytes() {
-                increment(&meter.counters.messages_discarded);
+                increment(&counters.messages_discarded);
                 continue;
             }
-            meter.record_message(message.len());
+            kind.count_record_bytes(&counters.bytes_sent, message.len());
             chunks.push(Bytes::copy_from_slice(&(message.len() as u32).to_le_bytes()));
             chunks.push(Bytes::from(message));
         }
@@ -175,7 +140,7 @@ pub(super) async fn read_record_streams(
                         "the peer sent an invalid QUIC stream number ({number})"
                     )));
                 };
-                readers.spawn(read_messages(stream, StreamKind::Records(0), receiver, StreamMeter::for_received_batches(&counters)));
+                readers.spawn(read_messages(stream, StreamKind::Records(0), receiver, counters.clone()));
             }
             Some(result) = readers.join_next() => {
                 result.map_err(stream_closed_error)??;
@@ -212,9 +177,7 @@ pub(super) async fn read_acks(
 ) -> Result<(), StreamError> {
     let mut stream = connection.accept_uni().await.map_err(stream_closed_error)?;
     match read_header(&mut stream).await? {
-        [b'B', STREAM_VERSION, 0, 0] => {
-            read_messages(stream, StreamKind::Acks, receiver, StreamMeter::for_received_acks(&counters)).await
-        }
+        [b'B', STREAM_VERSION, 0, 0] => read_messages(stream, StreamKind::Acks, receiver, counters).await,
         _ => Err(StreamError::Violation("the peer sent a malformed reply".to_owned())),
     }
 }
@@ -225,7 +188,7 @@ async fn read_messages(
     mut stream: RecvStream,
     kind: StreamKind,
     mut receiver: Box<dyn FrameReceiver>,
-    meter: StreamMeter,
+    counters: Arc<PeerCounters>,
 ) -> Result<(), StreamError> {
     let mut buffer = BytesMut::new();
     loop {
@@ -245,7 +208,7 @@ async fn read_messages(
             )));
         }
         let message = read_into_buffer(&mut buffer, &mut stream, length).await?;
-        meter.record_message(length);
+        kind.count_record_bytes(&counters.bytes_received, length);
         receiver.receive(message).await.map_err(StreamError::Violation)?;
     }
 }

@@ -56,12 +56,10 @@ fn batches_arrive_in_order_with_backpressure() {
         (batches.len(), 0)
     );
     let (sent, received) = (transport_a.peer_stats(2), transport_b.peer_stats(1));
-    assert_eq!(
-        (sent.batches_sent, received.batches_received),
-        (batches.len() as u64 + 3, batches.len() as u64 + 3)
-    );
-    assert_eq!((sent.bytes_sent, sent.acks_sent, received.acks_received), (received.bytes_received, 1, 1));
-    assert!(sent.rtt_us.is_some() && sent.packets_sent > 0 && sent.last_error.is_none());
+    let batch_bytes = batches.iter().chain(&numbered_batches(3, 20)).map(|it| it.len() as u64).sum();
+    assert_eq!((sent.bytes_sent, received.bytes_received), (batch_bytes, batch_bytes));
+    assert_eq!(transport_b.with_observations(|s| s.acks[&1].len()), 1);
+    assert!(sent.rtt_us.is_some() && sent.last_error.is_none());
     // Oversized and empty batches are discarded by the sender, and later batches are unaffected.
     let invalid_batches = [vec![0; MAX_BATCH_BYTES + 1], vec![]];
     assert_eq!(transport_a.send_batches(2, 1, &invalid_batches, TEST_TIMEOUT), 2);

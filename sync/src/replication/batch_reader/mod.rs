@@ -60,51 +60,46 @@ impl BatchReaderConfig {
 const TYPICAL_RECORD_BYTES: usize = 96;
 
 /// The reason that a record from a peer was rejected.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, VariantArray)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, VariantArray, strum::IntoStaticStr)]
 #[repr(u8)]
+#[strum(const_into_str)]
 pub enum RejectReason {
     /// The addresses, ports or protocol cannot occur in a forwarded packet.
+    #[strum(serialize = "tuple")]
     InvalidTuple,
     /// The stream never defined the zone, rule or application ID, or its name is not valid in any policy.
+    #[strum(serialize = "name")]
     InvalidName,
     /// No local ID is available for a name.
+    #[strum(serialize = "names_full")]
     NameTableFull,
     /// The idle time exceeds the session's age, or the age or timeout is out of range.
+    #[strum(serialize = "age")]
     InvalidAge,
     /// The session's age contradicts the uptime of the node that created it, or the session names itself as
     /// its parent or as the session that it supersedes.
+    #[strum(serialize = "identity")]
     InvalidSessionId,
     /// The TCP state is impossible, or a non-TCP session has TCP state.
+    #[strum(serialize = "facts")]
     InvalidTcpState,
     /// The packet and byte counts are inconsistent, or exceed what any link can carry.
+    #[strum(serialize = "counters")]
     InvalidCounters,
     /// A session deletion has an unknown reason code.
+    #[strum(serialize = "reason")]
     UnknownDeletionReason,
     /// The stream exceeded its rate limit.
+    #[strum(serialize = "flood")]
     RateLimited,
     /// The session's uplink has an invalid encoding.
+    #[strum(serialize = "uplink")]
     InvalidUplink,
 }
 
 impl RejectReason {
     /// All variants, in discriminant order.
     pub const ALL: [RejectReason; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
-
-    /// Returns the stable, externally visible name of the reason.
-    pub fn name(self) -> &'static str {
-        match self {
-            RejectReason::InvalidTuple => "tuple",
-            RejectReason::InvalidName => "name",
-            RejectReason::NameTableFull => "names_full",
-            RejectReason::InvalidAge => "age",
-            RejectReason::InvalidSessionId => "identity",
-            RejectReason::InvalidTcpState => "facts",
-            RejectReason::InvalidCounters => "counters",
-            RejectReason::UnknownDeletionReason => "reason",
-            RejectReason::RateLimited => "flood",
-            RejectReason::InvalidUplink => "uplink",
-        }
-    }
 }
 
 /// A protocol error in a batch. The link must be closed.

@@ -480,11 +480,8 @@ fn mutated_batches_never_panic() {
     writer.add_idle_query_completion(1, 4, 2);
     writer.add_resync_end(1, 2);
     let batch = finish_batch_body(&mut writer);
-    let mut state = 0x5eed_u64;
-    let mut random_below = |below: usize| {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (state >> 33) as usize % below
-    };
+    let mut rng = tidegate_test_support::SeededRng::new(0x5eed);
+    let mut random_below = |end: usize| rng.below(end);
     let (mut accepted, mut rejected, mut malformed) = (0, 0, 0);
     for _ in 0..20_000 {
         let mut bytes = batch.clone();

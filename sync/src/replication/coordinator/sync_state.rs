@@ -26,25 +26,18 @@ pub enum SessionSyncState {
 }
 
 /// The reason why a node is not in sync.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, strum::IntoStaticStr)]
+#[strum(const_into_str)]
 pub enum SyncWaitReason {
     /// The node has just started.
+    #[strum(serialize = "start")]
     Startup,
     /// The process or a worker stalled.
+    #[strum(serialize = "paused")]
     Stalled,
     /// The node was on the minority side of a partition.
+    #[strum(serialize = "cut_off")]
     Partitioned,
-}
-
-impl SyncWaitReason {
-    /// Returns the name used in JSON output.
-    pub fn name(self) -> &'static str {
-        match self {
-            SyncWaitReason::Startup => "start",
-            SyncWaitReason::Stalled => "paused",
-            SyncWaitReason::Partitioned => "cut_off",
-        }
-    }
 }
 
 impl ReplicationCoordinator {

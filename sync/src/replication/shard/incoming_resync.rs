@@ -68,7 +68,8 @@ impl ShardReplicator {
 impl PeerReplication {
     /// Returns a count that rises with each session of a resync, but not with refreshes or short-lived sessions.
     fn net_marked_sessions(&self, state: &ShardState) -> i64 {
-        state.sessions_marked_by(self.peer) as i64 - self.received_counters.deletions_applied as i64
+        state.replica_reader().sessions_marked_by(self.peer) as i64
+            - self.received_counters.deletions_applied as i64
     }
 
     pub(super) fn on_resync_begin(

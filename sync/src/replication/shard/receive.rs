@@ -74,7 +74,9 @@ impl ShardReplicator {
                 let excess_delay_ms = peer_state.delay_baseline.measure_excess_delay_ms(sent_at, now);
                 let mut items: std::vec::IntoIter<ReceivedBatchItem> = items.into_iter();
                 while items.len() > 0 {
-                    state.prefetch_sessions(items.as_slice().iter().take(BATCH_MAX).filter_map(item_tuple));
+                    state
+                        .replica_reader()
+                        .prefetch_sessions(items.as_slice().iter().take(BATCH_MAX).filter_map(item_tuple));
                     for mut item in items.by_ref().take(BATCH_MAX) {
                         item.add_transit_delay(excess_delay_ms);
                         self.apply_batch_item(peer, stream, item, state, now, channel);
@@ -230,7 +232,7 @@ impl PeerReplication {
             ApplyOutcome::Corrected => counts.answered_with_newer_state += 1,
             ApplyOutcome::Refused(reason) => {
                 counts.rejected_records += 1;
-                *self.rejected_by_reason.entry(reason.name()).or_default() += 1;
+                *self.rejected_by_reason.entry(reason.into_str()).or_default() += 1;
             }
             ApplyOutcome::NoCapacity => {
                 counts.dropped_table_full += 1;

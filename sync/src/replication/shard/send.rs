@@ -288,12 +288,13 @@ impl PeerReplication {
                     && from - cursor < SEND_STEP_WORK_LIMIT as u32
                     && self.batch_writer.len() < config.flush_threshold_bytes
                 {
-                    next = state.scan_for_resync(
+                    next = state.replica_reader().scan_for_resync(
                         from,
                         SCANNED_SLOTS_PER_SIZE_CHECK,
                         changes_from,
                         &mut |slot| {
-                            let supplement = state.supplement_for_resync(slot, self.incarnation);
+                            let supplement =
+                                state.replica_reader().supplement_for_resync(slot, self.incarnation);
                             sent += u64::from(write_session(
                                 &mut self.batch_writer,
                                 state,
@@ -315,7 +316,7 @@ impl PeerReplication {
             ResyncPhase::ScanTombstones(cursor) => {
                 let mut sent = 0;
                 let changes_from = resync.foreign_changes_from_seq;
-                let next = state.scan_deletions(
+                let next = state.replica_reader().scan_deletions(
                     cursor,
                     SEND_STEP_WORK_LIMIT as u32,
                     changes_from,
@@ -381,9 +382,9 @@ fn write_session(
     if let Some(supplement) = supplement {
         writer.add_supplement(supplement);
     }
-    if let Some(retained) = state.retained_idle_timeout(slot) {
+    if let Some(retained) = state.replica_reader().retained_idle_timeout(slot) {
         writer.add_retained_idle_timeout(&retained);
     }
-    state.for_each_open_pinhole(slot, now, &mut |pinhole| writer.add_pinhole(pinhole));
+    state.replica_reader().for_each_open_pinhole(slot, now, &mut |pinhole| writer.add_pinhole(pinhole));
     true
 }

@@ -2,8 +2,8 @@
 
 use super::ScheduleRun;
 use super::timetable::START_UNIX_MS;
-use crate::rng::Rng;
 use tidegate_sync::agreed_time::{AgreedTime, ClockReport, LocalClocks, READING_TIMEOUT_MS};
+use tidegate_test_support::SeededRng;
 
 const COMPARISON_INTERVAL_MS: i64 = 2_000;
 const WAITING_INTERVAL_MS: i64 = 250;
@@ -43,7 +43,7 @@ pub(super) struct Clocks {
 }
 
 impl Clocks {
-    pub(super) fn random(members: usize, rng: &mut Rng) -> Self {
+    pub(super) fn random(members: usize, rng: &mut SeededRng) -> Self {
         let faulty: Option<usize> =
             (members > 2 && rng.chance_per_mille(600)).then(|| rng.range(0, 3) as usize);
         let clock =
@@ -56,7 +56,7 @@ impl Clocks {
     }
 
     /// Gives the faulty clock another error, or corrects it. Returns a description, if there is such a clock.
-    pub(super) fn set_faulty_clock(&mut self, now: i64, rng: &mut Rng) -> Option<String> {
+    pub(super) fn set_faulty_clock(&mut self, now: i64, rng: &mut SeededRng) -> Option<String> {
         let clock: &mut MemberClock = &mut self.members[self.faulty?];
         let sign: i64 = if rng.chance_per_mille(500) { 1 } else { -1 };
         (clock.wall_error_ms, clock.drift_per_mille) = match rng.range(0, 10) {
@@ -74,7 +74,7 @@ impl Clocks {
         ))
     }
 
-    pub(super) fn restart(&mut self, member: usize, now: i64, rng: &mut Rng) {
+    pub(super) fn restart(&mut self, member: usize, now: i64, rng: &mut SeededRng) {
         let clock: &mut MemberClock = &mut self.members[member];
         let answers_from: i64 = now + rng.range(0, 600) as i64;
         *clock = MemberClock {

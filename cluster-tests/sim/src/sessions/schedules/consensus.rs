@@ -1,7 +1,7 @@
 //! Stands in for Raft: which members have a quorum, and which policy revision each node wants to enforce.
 
 use super::timetable::Timetable;
-use crate::rng::Rng;
+use tidegate_test_support::SeededRng;
 
 /// A member notices a gain or loss of its leader within this time.
 const ELECTION_MAX_MS: i64 = 1_000;
@@ -109,7 +109,7 @@ impl Consensus {
     }
 
     /// Elects a leader, which replicates the log. Call this right after a change too. `reaches(a, a)` is true if member `a` runs.
-    pub(super) fn advance(&mut self, now: i64, reaches: impl Fn(usize, usize) -> bool, rng: &mut Rng) {
+    pub(super) fn advance(&mut self, now: i64, reaches: impl Fn(usize, usize) -> bool, rng: &mut SeededRng) {
         let count: usize = self.members.len();
         // In a pair, the first node is the only voter.
         let voters: usize = if count == 2 { 1 } else { count };

@@ -2,9 +2,9 @@
 
 use super::ScheduleRun;
 use super::timetable::{Service, Timetable};
-use crate::rng::Rng;
 use crate::sessions::oracle::SessionViolation;
 use std::collections::BTreeSet;
+use tidegate_test_support::SeededRng;
 
 /// The cluster has formed by this time.
 const FIRST_FAULT_MS: i64 = 6_000;
@@ -37,7 +37,7 @@ pub(super) struct Faults {
 }
 
 impl Faults {
-    pub(super) fn random(rng: &mut Rng) -> Self {
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
         use Fault::*;
         let all = [Partition, Partition, Crash, Stop, StopOfAllNodes, CableLoss, ClockStep, Switchover];
         let kinds: Vec<Fault> = all.into_iter().filter(|_| rng.chance_per_mille(500)).collect();

@@ -2,13 +2,13 @@
 
 use super::site::{CLIENT, SERVER};
 use super::timetable::Service;
-use crate::rng::Rng;
 use crate::sessions::frame::{
     self, ACK, CLIENT_SIDE, FlowTuple, RST, SERVER_SIDE, SYN, SimSegment, TCP, UDP,
 };
 use crate::sessions::numbered_connections::FIRST_CLIENT_PORT;
 use crate::sessions::tcp_endpoint::{EndpointEvent, TcpEndpoint};
 use tidegate_dataplane::engine::FrameBuffer;
+use tidegate_test_support::SeededRng;
 
 const DATA_PORT: u16 = 40_000;
 /// The segments with which FTP announces a data connection, each with its sender.
@@ -48,7 +48,13 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Returns the connection with its first packet.
-    pub(super) fn open(number: usize, service: Service, kind: Kind, now: i64, rng: &mut Rng) -> (Self, Sent) {
+    pub(super) fn open(
+        number: usize,
+        service: Service,
+        kind: Kind,
+        now: i64,
+        rng: &mut SeededRng,
+    ) -> (Self, Sent) {
         let (protocol, host, port) = match kind {
             Kind::Tcp => (TCP, number, service.port()),
             Kind::Udp => (UDP, number, service.udp_port()),
@@ -61,7 +67,7 @@ impl Connection {
         // A datagram from the client would replace a lost session.
         let is_busy =
             [kind != Kind::Udp, true].map(|may_send| may_send && !is_control && rng.chance_per_mille(250));
-        let mut endpoints = [(); 2].map(|()| TcpEndpoint::new(rng.next() as u32));
+        let mut endpoints = [(); 2].map(|()| TcpEndpoint::new(rng.next_u64() as u32));
         let first: SimSegment =
             if protocol == TCP { endpoints[CLIENT].send(SYN, 0) } else { SimSegment::datagram(1) };
         let connection = Connection {

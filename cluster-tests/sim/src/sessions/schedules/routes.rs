@@ -1,8 +1,9 @@
 //! Stands in for the elections of the groups and for ECMP routers, which select the node for each packet.
 
 use super::ScheduleRun;
-use crate::rng::{Rng, mix};
 use tidegate_dataplane::group::GroupId;
+use tidegate_dataplane::splitmix::finalize as mix;
+use tidegate_test_support::SeededRng;
 
 /// The interval at which the routes react to faults.
 const UPDATE_INTERVAL_MS: i64 = 400;
@@ -18,7 +19,7 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    pub(super) fn random(rng: &mut Rng) -> Self {
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
         Routes {
             active: [None; 2],
             ecmp_nodes: Vec::new(),

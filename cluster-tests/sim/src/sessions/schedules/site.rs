@@ -1,7 +1,7 @@
 //! The layout of a site, and the state of its members' power, cluster network and cables.
 
-use crate::rng::Rng;
 use std::collections::BTreeSet;
+use tidegate_test_support::SeededRng;
 
 pub(super) const NODES_MAX: usize = 3;
 /// Indexes of the two ends of a connection, and of a node's cables to them.
@@ -23,7 +23,7 @@ pub(super) struct Site {
 }
 
 impl Site {
-    pub(super) fn random(rng: &mut Rng) -> Self {
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
         let (nodes, members) = match rng.range(0, 10) {
             0 => (2, 2),
             1..3 => (3, 3),

@@ -1,11 +1,11 @@
 //! The times at which the simulated policies permit connections, and the text of those policies. Times are milliseconds
 //! since the start of the run.
 
-use crate::rng::Rng;
 use crate::sessions::uplinks::SOURCE_NAT_ADDRESSES;
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 use std::ops::RangeInclusive;
+use tidegate_test_support::SeededRng;
 
 /// The start of the run: noon UTC on 1 March 2027.
 pub(super) const START_UNIX_MS: i64 = 1_803_902_400_000;
@@ -47,14 +47,14 @@ impl Service {
 pub(super) struct Timetable([Vec<i64>; 4]);
 
 impl Timetable {
-    pub(super) fn random(rng: &mut Rng) -> Self {
+    pub(super) fn random(rng: &mut SeededRng) -> Self {
         let mut timetable = Timetable::default();
         Service::ALL.into_iter().for_each(|service| timetable.move_edges(service, 8_000, rng));
         timetable
     }
 
     /// Replaces the edges that follow `now`. An expired rule is renewed.
-    pub(super) fn move_edges(&mut self, service: Service, now: i64, rng: &mut Rng) {
+    pub(super) fn move_edges(&mut self, service: Service, now: i64, rng: &mut SeededRng) {
         let edges: &mut Vec<i64> = &mut self.0[service as usize];
         let is_cancelled: bool = !edges.is_empty() && rng.chance_per_mille(200);
         let mut next: i64 = if is_cancelled { OUTER_EDGE_S } else { now / 1_000 + rng.range(1, 20) as i64 };

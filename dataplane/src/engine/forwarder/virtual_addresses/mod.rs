@@ -434,6 +434,11 @@ impl VirtualAddressState {
         let answers_probe: bool = is_for_this_node && !is_request && !is_contested;
         Some(if answers_probe { Verdict::Consumed } else { DROP_WITHOUT_REPLY })
     }
+
+    pub(in crate::engine) fn is_active_for_all_groups(&self, policy: Option<&Policy>, now: Now) -> bool {
+        let groups = policy.map_or(&[][..], Policy::groups);
+        !groups.is_empty() && groups.iter().all(|group| self.is_active_for_group(group.id, now))
+    }
 }
 
 /// Nothing may be announced on an interface that is down. Its socket would keep the frames until the interface returns,

@@ -8,6 +8,7 @@
 use crate::engine::ShardState;
 use crate::engine::limits::Limits;
 use crate::engine::replication::{IdleQuery, SessionUpdateReason};
+use crate::engine::state::borrowers::Ownership;
 use crate::injected_bug::{InjectedBug, is_injected};
 use crate::session::EndReason;
 use crate::session::record::SessionId;
@@ -37,7 +38,7 @@ impl ShardState {
         if idle_ms > local_expiry_ms {
             return idle_ms > shared_expiry_ms
                 || self.ownership().may_expire_without_grace(slot)
-                || self.is_orphan_in_limits(slot, hot, now)
+                || self.ownership().is_orphan_in_limits(slot, hot, now)
                 || is_injected(InjectedBug::AgedByReplicas);
         }
         self.replication
@@ -49,11 +50,6 @@ impl ShardState {
                 now,
             )
             .is_some()
-    }
-
-    fn is_orphan_in_limits(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
-        self.ownership().is_orphan(slot, hot, now)
-            && Limits::is_in_configured_limits(self.sessions.cold_lines(slot))
     }
 
     /// Handles a session that the sweep found expired or due for an update. Depending on ownership, this
@@ -92,7 +88,7 @@ impl ShardState {
         if is_injected(InjectedBug::AgedByReplicas) {
             return self.ending().end_session(slot, EndReason::Aged);
         }
-        if idle_ms <= shared_expiry_ms && self.is_orphan_in_limits(slot, &hot, now) {
+        if idle_ms <= shared_expiry_ms && self.ownership().is_orphan_in_limits(slot, &hot, now) {
             return self.settings().suspend_limit_counts(slot);
         }
         if !self.ownership().is_local_owner(slot) {
@@ -172,5 +168,11 @@ impl ShardState {
         if hot.idle_ms(now.wrapping_ms_u32()) > local_expiry_ms && self.ownership().is_local_owner(slot) {
             self.ending().age_out(slot, is_answered_by_all);
         }
+    }
+}
+
+impl Ownership<'_> {
+    fn is_orphan_in_limits(&self, slot: SlotId, hot: &HotLine, now: Now) -> bool {
+        self.is_orphan(slot, hot, now) && Limits::is_in_configured_limits(self.sessions.cold_lines(slot))
     }
 }

@@ -8,6 +8,7 @@ use crate::engine::replication::{
     tcp_state_from_record,
 };
 use crate::engine::state::borrowers::ReplicaApplier;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::engine::state::multicast::cold_flags_for_tuple;
 use crate::engine::{BATCH_MAX, ShardState, hot_flag};
 use crate::session::owner::NodeIncarnation;
@@ -408,18 +409,6 @@ impl ReplicaApplier<'_> {
 }
 
 impl ShardState {
-    /// Loads the table's data for up to [`BATCH_MAX`] tuples into the CPU cache, so that the cache misses of
-    /// records that are about to be applied overlap.
-    pub fn prefetch_sessions<'a>(&self, tuples: impl Iterator<Item = &'a Tuple>) {
-        let mut keys: ArrayVec<SessionKey, BATCH_MAX> = ArrayVec::new();
-        let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
-        keys.extend(tuples.take(BATCH_MAX).map(|tuple| tuple.key_and_forward_flag().0));
-        hashes.extend(keys.iter().map(|key| self.sessions.hash(key)));
-        let slots: &mut [Option<SlotId>] = &mut [None; BATCH_MAX][..keys.len()];
-        self.sessions.lookup_batch(&keys, &hashes, slots);
-        self.sessions.prefetch_cold(slots);
-    }
-
     /// Applies a session record from incarnation `sender` of `peer`, and counts the result. `generation` is
     /// the mark-and-sweep generation under which the record was received. It increases with each resync from
     /// the peer.
@@ -446,5 +435,19 @@ impl ShardState {
             &record.origin.tuple,
         );
         outcome
+    }
+}
+
+impl ReplicaReader<'_> {
+    /// Loads the table's data for up to [`BATCH_MAX`] tuples into the CPU cache, so that the cache misses of
+    /// records that are about to be applied overlap.
+    pub fn prefetch_sessions<'a>(&self, tuples: impl Iterator<Item = &'a Tuple>) {
+        let mut keys: ArrayVec<SessionKey, BATCH_MAX> = ArrayVec::new();
+        let mut hashes: ArrayVec<u64, BATCH_MAX> = ArrayVec::new();
+        keys.extend(tuples.take(BATCH_MAX).map(|tuple| tuple.key_and_forward_flag().0));
+        hashes.extend(keys.iter().map(|key| self.sessions.hash(key)));
+        let slots: &mut [Option<SlotId>] = &mut [None; BATCH_MAX][..keys.len()];
+        self.sessions.lookup_batch(&keys, &hashes, slots);
+        self.sessions.prefetch_cold(slots);
     }
 }

@@ -31,6 +31,7 @@ mod supplements;
 
 use crate::engine::ShardState;
 use crate::engine::replication::{ReplicationConfig, ReplicationMemory};
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::session::owner::ClusterLivenessView;
 use std::sync::Arc;
 
@@ -86,7 +87,9 @@ impl ShardState {
     pub fn cluster_view(&self) -> Option<&Arc<ClusterLivenessView>> {
         self.cluster_view.as_ref()
     }
+}
 
+impl ReplicaReader<'_> {
     /// Returns the number of live tombstones for (local, received) deletions.
     pub fn local_and_received_tombstone_counts(&self) -> (u32, u32) {
         self.replication.local_and_received_tombstone_counts()

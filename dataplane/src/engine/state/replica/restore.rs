@@ -1,6 +1,8 @@
 //! Exports and restores the sessions that a node keeps across a restart.
 
 use crate::addr::Tuple;
+use crate::engine::state::borrowers::Ownership;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::engine::state::dummy_sessions::is_dummy;
 use crate::engine::state::multicast::is_multicast_session;
 use crate::engine::{ShardState, shard_for_flow_hash};
@@ -17,57 +19,6 @@ use tidegate_rules::Action;
 const ADDRESS_WAIT_MS: u64 = 60_000;
 
 impl ShardState {
-    /// Returns true if this node's resyncs include the saved session, whichever node owns it. With several peers, that
-    /// also holds if one of them had it first, because interrupted transfers have left each with a different part.
-    pub(super) fn is_being_handed_over(&self, slot: SlotId) -> bool {
-        let Some(view) = self.cluster_view.as_ref().filter(|it| it.restart.owes_restored_sessions) else {
-            return false;
-        };
-        let id = self.sessions.cold_lines(slot).id();
-        self.replication.is_dormant_from_own_file(&self.sessions, slot)
-            || view.alive_nodes().len() > 2
-                && !view.is_alive(NodeIncarnation { node: id.origin_node, incarnation: id.incarnation })
-    }
-
-    /// Returns true if a session from before the start may need an interface address that DHCP has yet to assign.
-    pub(in crate::engine) fn awaits_interface_address(&self, slot: SlotId) -> bool {
-        let zones = self.sessions.hot(slot).ingress_zones.map(Some);
-        let cold = self.sessions.cold_lines(slot);
-        (cold.has_local_flag(local_flag::RESTORED) || cold.age_ms(self.clock) > self.clock.0)
-            && self.clock.0 < ADDRESS_WAIT_MS
-            && self.nat.nat_rules().is_some_and(|nat| nat.uses_interface_addresses())
-            && self.routes.ports().any(|port| {
-                port.id != TUNNEL_PORT && zones.contains(&port.zone) && !self.routes.has_ipv4_address(port.id)
-            })
-    }
-
-    /// Returns the live unicast sessions in up to `scan_max` slots from `cursor`, and the next cursor.
-    pub fn export_sessions(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        selects: impl Fn(State) -> bool,
-        now: Now,
-    ) -> (Vec<SessionRecord>, Option<u32>) {
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-        let is_kept = |slot: &SlotId| {
-            let hot = self.sessions.hot(*slot);
-            hot.in_use()
-                && selects(State::from_u8(hot.connection_state))
-                && !is_dummy(hot)
-                && !is_multicast_session(hot)
-                && !self.sessions.is_expired(*slot, now)
-        };
-        (
-            (cursor..end)
-                .map(SlotId)
-                .filter(is_kept)
-                .filter_map(|slot| self.replica_reader().session_record(slot, now))
-                .collect(),
-            next,
-        )
-    }
-
     /// Returns the shard to which the session with this original tuple belongs.
     pub fn shard_of(&self, tuple: &Tuple) -> u16 {
         shard_for_flow_hash(self.sessions.hash(&tuple.key_and_forward_flag().0), self.config.shard_count)
@@ -81,7 +32,7 @@ impl ShardState {
         self.clock = now;
         let (key, is_key_forward) = record.origin.tuple.key_and_forward_flag();
         let hash: u64 = self.sessions.hash(&key);
-        if !self.is_nat_mapping_available(record)
+        if !self.replica_reader().is_nat_mapping_available(record)
             || self.replication.stored_deletion(record.origin.id, now).is_some()
             || self.replication.has_ended_without_tombstone(record.origin.id)
             || self.sessions.find(&key, hash).is_some()
@@ -104,7 +55,7 @@ impl ShardState {
         let decision = self.policy.as_ref().map(|it| input.decision_for_settings(it, input.evaluate(it)));
         // Only its owner lists, clears and revokes a session, so the owner must be able to have it.
         let is_usable: bool = !self.sessions.is_past_timeout(slot, now)
-            && (!self.sessions.is_local_only(slot) || self.is_oldest_live_node());
+            && (!self.sessions.is_local_only(slot) || self.replica_reader().is_oldest_live_node());
         let Some(decision) = decision.filter(|it| it.action == Action::Permit && is_usable) else {
             self.ending().remove_local(slot);
             return false;
@@ -112,6 +63,35 @@ impl ShardState {
         self.record_policy_decision(slot, &decision);
         self.replication.add_restored_session(&self.sessions, slot);
         true
+    }
+}
+
+impl ReplicaReader<'_> {
+    /// Returns the live unicast sessions in up to `scan_max` slots from `cursor`, and the next cursor.
+    pub fn export_sessions(
+        &self,
+        cursor: u32,
+        scan_max: u32,
+        selects: impl Fn(State) -> bool,
+        now: Now,
+    ) -> (Vec<SessionRecord>, Option<u32>) {
+        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
+        let is_kept = |slot: &SlotId| {
+            let hot = self.sessions.hot(*slot);
+            hot.in_use()
+                && selects(State::from_u8(hot.connection_state))
+                && !is_dummy(hot)
+                && !is_multicast_session(hot)
+                && !self.sessions.is_expired(*slot, now)
+        };
+        (
+            (cursor..end)
+                .map(SlotId)
+                .filter(is_kept)
+                .filter_map(|slot| self.session_record(slot, now))
+                .collect(),
+            next,
+        )
     }
 
     /// Returns true if this node started before all live peers, and so owns the restored sessions once it is in sync.
@@ -131,8 +111,34 @@ impl ShardState {
             return true;
         };
         self.nat.nat_rules().is_some()
-            && self.nat.find_by_nat_tuple(&self.sessions, &nat_tuple).is_none()
+            && self.nat.find_by_nat_tuple(self.sessions, &nat_tuple).is_none()
             && (!self.nat.has_full_cone_mapping(&nat_tuple)
                 || self.nat.full_cone_mapping(flow) == TransportEndpoint::source(&nat_tuple))
+    }
+
+    /// Returns true if a session from before the start may need an interface address that DHCP has yet to assign.
+    pub(in crate::engine) fn awaits_interface_address(&self, slot: SlotId) -> bool {
+        let zones = self.sessions.hot(slot).ingress_zones.map(Some);
+        let cold = self.sessions.cold_lines(slot);
+        (cold.has_local_flag(local_flag::RESTORED) || cold.age_ms(self.clock) > self.clock.0)
+            && self.clock.0 < ADDRESS_WAIT_MS
+            && self.nat.nat_rules().is_some_and(|nat| nat.uses_interface_addresses())
+            && self.routes.ports().any(|port| {
+                port.id != TUNNEL_PORT && zones.contains(&port.zone) && !self.routes.has_ipv4_address(port.id)
+            })
+    }
+}
+
+impl Ownership<'_> {
+    /// Returns true if this node's resyncs include the saved session, whichever node owns it. With several peers, that
+    /// also holds if one of them had it first, because interrupted transfers have left each with a different part.
+    pub(super) fn is_being_handed_over(&self, slot: SlotId) -> bool {
+        let Some(view) = self.cluster_view.as_ref().filter(|it| it.restart.owes_restored_sessions) else {
+            return false;
+        };
+        let id = self.sessions.cold_lines(slot).id();
+        self.replication.is_dormant_from_own_file(self.sessions, slot)
+            || view.alive_nodes().len() > 2
+                && !view.is_alive(NodeIncarnation { node: id.origin_node, incarnation: id.incarnation })
     }
 }

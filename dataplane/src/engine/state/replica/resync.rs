@@ -3,6 +3,8 @@
 
 use crate::engine::ShardState;
 use crate::engine::replication::{PeerIndex, ResyncAction};
+use crate::engine::state::borrowers::Ending;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::nat::port_blocks::PortBlocks;
 use crate::session::EndReason;
 use crate::session::owner::NodeIncarnation;
@@ -11,63 +13,6 @@ use crate::table::SlotId;
 use crate::time::Now;
 
 impl ShardState {
-    /// Calls `visit` for every replicated session that this node owns, in up to `scan_max` slots from
-    /// `cursor`. Returns the next cursor, or `None` at the end of the table.
-    pub fn scan_owned_sessions(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        visit: &mut dyn FnMut(SlotId),
-    ) -> Option<u32> {
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-        for slot in (cursor..end).map(SlotId) {
-            if self.replication.is_replicable(&self.sessions, slot) && self.ownership().is_local_owner(slot) {
-                visit(slot);
-            }
-        }
-        next
-    }
-
-    /// Like [`ShardState::scan_owned_sessions`], but also includes other nodes' sessions that this node logged at
-    /// sequence number `since_seq` or later. The peer being resynced may have missed those updates, and the
-    /// owner may not have had them yet when it sent the session.
-    pub fn scan_for_resync(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        since_seq: u64,
-        visit: &mut dyn FnMut(SlotId),
-    ) -> Option<u32> {
-        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
-
-        for slot in (cursor..end).map(SlotId) {
-            if self.replication.is_replicable(&self.sessions, slot)
-                && (self.ownership().is_local_owner(slot)
-                    || self.is_being_handed_over(slot)
-                    || self.replication.was_in_change_log_since(slot, since_seq))
-            {
-                visit(slot);
-            }
-        }
-        next
-    }
-
-    /// Calls `visit` for every deletion logged at sequence number `since_seq` or later, in up to `scan_max`
-    /// tombstones from `cursor`. Returns the next cursor, or `None` at the end.
-    ///
-    /// The log may have dropped these entries before the peer being resynced read them. Possibly no other
-    /// node sends them, because a view change also changes the owner of a deleted session.
-    pub fn scan_deletions(
-        &self,
-        cursor: u32,
-        scan_max: u32,
-        since_seq: u64,
-        now: Now,
-        visit: &mut dyn FnMut(DeletionRecord),
-    ) -> Option<u32> {
-        self.replication.scan_deletions(cursor, scan_max, since_seq, now, visit)
-    }
-
     /// Counts the unreplicated sessions whose translated source port is in `ports`, in up to `scan_max` slots
     /// from `cursor`. If `end_sessions` is set, closes those sessions instead and counts 0. Returns the count
     /// and the next cursor.
@@ -111,11 +56,6 @@ impl ShardState {
         self.replication.note_resync_start(peer, generation);
     }
 
-    /// Returns the number of sessions that `peer` has sent. A session counts once in each mark-and-sweep generation.
-    pub fn sessions_marked_by(&self, peer: PeerIndex) -> u64 {
-        self.replication.sessions_marked_by(peer)
-    }
-
     /// Runs mark-and-sweep after a resync from `peer`, over the sessions that the peer owns in up to
     /// `scan_max` slots from `cursor`. `first_generation` is the first mark-and-sweep generation of the
     /// peer's current incarnation, and `resync_generation` is the generation of this resync. Returns the next
@@ -148,37 +88,9 @@ impl ShardState {
             if self.cluster_view.as_ref().is_none_or(|v| v.local_node == sender || v.owner(id) != sender) {
                 continue;
             }
-            self.sweep_slot_if_unmarked(slot, peer, first_generation, resync_generation);
+            self.ending().sweep_slot_if_unmarked(slot, peer, first_generation, resync_generation);
         }
         next
-    }
-
-    fn sweep_slot_if_unmarked(
-        &mut self,
-        slot: SlotId,
-        peer: PeerIndex,
-        first_generation: u32,
-        resync_generation: u32,
-    ) {
-        match self.replication.resync_action(&self.sessions, slot, peer, first_generation, resync_generation)
-        {
-            ResyncAction::Keep => {}
-            ResyncAction::SendToOwner if self.is_being_handed_over(slot) => {}
-            ResyncAction::Remove => {
-                self.counters.replication.swept += 1;
-                self.ending().remove_local(slot);
-            }
-            ResyncAction::SendToOwner => {
-                if self.replication.log_session(
-                    &self.sessions,
-                    &mut self.counters.replication,
-                    slot,
-                    self.clock,
-                ) {
-                    self.counters.replication.returned += 1;
-                }
-            }
-        }
     }
 
     /// Marks a peer's incarnation as dead and starts relaying its recent records, which may not have reached
@@ -220,5 +132,98 @@ impl ShardState {
     /// has since died, so this node is missing those sessions.
     pub fn take_resync_requests(&mut self, visit: impl FnMut(PeerIndex)) {
         self.replication.take_resync_requests(visit);
+    }
+}
+
+impl ReplicaReader<'_> {
+    /// Calls `visit` for every replicated session that this node owns, in up to `scan_max` slots from
+    /// `cursor`. Returns the next cursor, or `None` at the end of the table.
+    pub fn scan_owned_sessions(
+        &self,
+        cursor: u32,
+        scan_max: u32,
+        visit: &mut dyn FnMut(SlotId),
+    ) -> Option<u32> {
+        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
+        for slot in (cursor..end).map(SlotId) {
+            if self.replication.is_replicable(self.sessions, slot) && self.ownership().is_local_owner(slot) {
+                visit(slot);
+            }
+        }
+        next
+    }
+
+    /// Like [`ShardState::scan_owned_sessions`], but also includes other nodes' sessions that this node logged at
+    /// sequence number `since_seq` or later. The peer being resynced may have missed those updates, and the
+    /// owner may not have had them yet when it sent the session.
+    pub fn scan_for_resync(
+        &self,
+        cursor: u32,
+        scan_max: u32,
+        since_seq: u64,
+        visit: &mut dyn FnMut(SlotId),
+    ) -> Option<u32> {
+        let (end, next) = self.sessions.scan_end_and_next_cursor(cursor, scan_max);
+
+        for slot in (cursor..end).map(SlotId) {
+            if self.replication.is_replicable(self.sessions, slot)
+                && (self.ownership().is_local_owner(slot)
+                    || self.ownership().is_being_handed_over(slot)
+                    || self.replication.was_in_change_log_since(slot, since_seq))
+            {
+                visit(slot);
+            }
+        }
+        next
+    }
+
+    /// Calls `visit` for every deletion logged at sequence number `since_seq` or later, in up to `scan_max`
+    /// tombstones from `cursor`. Returns the next cursor, or `None` at the end.
+    ///
+    /// The log may have dropped these entries before the peer being resynced read them. Possibly no other
+    /// node sends them, because a view change also changes the owner of a deleted session.
+    pub fn scan_deletions(
+        &self,
+        cursor: u32,
+        scan_max: u32,
+        since_seq: u64,
+        now: Now,
+        visit: &mut dyn FnMut(DeletionRecord),
+    ) -> Option<u32> {
+        self.replication.scan_deletions(cursor, scan_max, since_seq, now, visit)
+    }
+
+    /// Returns the number of sessions that `peer` has sent. A session counts once in each mark-and-sweep generation.
+    pub fn sessions_marked_by(&self, peer: PeerIndex) -> u64 {
+        self.replication.sessions_marked_by(peer)
+    }
+}
+
+impl Ending<'_> {
+    fn sweep_slot_if_unmarked(
+        &mut self,
+        slot: SlotId,
+        peer: PeerIndex,
+        first_generation: u32,
+        resync_generation: u32,
+    ) {
+        match self.replication.resync_action(self.sessions, slot, peer, first_generation, resync_generation) {
+            ResyncAction::Keep => {}
+            ResyncAction::SendToOwner if self.ownership().is_being_handed_over(slot) => {}
+            ResyncAction::Remove => {
+                self.counters.replication.swept += 1;
+                self.remove_local(slot);
+            }
+            ResyncAction::SendToOwner => {
+                if self.replication.log_session(
+                    self.sessions,
+                    &mut self.counters.replication,
+                    slot,
+                    self.clock,
+                ) {
+                    self.counters.replication.returned += 1;
+                }
+            }
+        }
     }
 }

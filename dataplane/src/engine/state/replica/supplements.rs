@@ -2,6 +2,7 @@
 
 use crate::addr::Tuple;
 use crate::engine::ShardState;
+use crate::engine::state::borrowers::ReplicaReader;
 use crate::session::owner::NodeIncarnation;
 use crate::session::record::SessionId;
 use crate::session::replica::SessionSupplement;
@@ -12,18 +13,6 @@ impl ShardState {
     #[inline]
     pub fn supplement_for_change(&self, slot: SlotId) -> Option<SessionSupplement> {
         self.shared_reconnecting_syn(slot).map(SessionSupplement::ReconnectingSyn)
-    }
-
-    /// Returns the supplement for a record in a resync of `receiver`.
-    pub fn supplement_for_resync(
-        &self,
-        slot: SlotId,
-        receiver: NodeIncarnation,
-    ) -> Option<SessionSupplement> {
-        let view = self.cluster_view.as_deref()?;
-        self.replication
-            .counts_to_pass_on(&self.sessions, view, slot, receiver)
-            .map(SessionSupplement::InheritedCounts)
     }
 
     /// Applies a supplement after its record. Does nothing if this node has not accepted the session.
@@ -43,5 +32,19 @@ impl ShardState {
                 self.replication.inherit_counts(&mut self.sessions, view, slot, sender, counts)
             }
         }
+    }
+}
+
+impl ReplicaReader<'_> {
+    /// Returns the supplement for a record in a resync of `receiver`.
+    pub fn supplement_for_resync(
+        &self,
+        slot: SlotId,
+        receiver: NodeIncarnation,
+    ) -> Option<SessionSupplement> {
+        let view = self.cluster_view.as_deref()?;
+        self.replication
+            .counts_to_pass_on(self.sessions, view, slot, receiver)
+            .map(SessionSupplement::InheritedCounts)
     }
 }

@@ -16,6 +16,7 @@ fn pinhole_records(cluster: &mut EngineCluster) -> Vec<PinholeRecord> {
     (0..4).for_each(|slot| {
         lab.engine
             .shard_state
+            .replica_reader()
             .for_each_open_pinhole(SlotId(slot), lab.now, &mut |record| records.push(*record))
     });
     records

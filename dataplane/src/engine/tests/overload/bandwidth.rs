@@ -1,10 +1,10 @@
 //! Tests `bandwidth` and `bandwidth_per_source`. The limited hosts are in the zone `outside`.
 
-use super::counts::SeededRng;
 use super::*;
 use crate::engine::tests::fragments::split_into_fragments;
 use crate::engine::tests::ftp::{CONTROL_ONLY_POLICY, ControlConnection, PORT_COMMAND};
 use crate::fastpath::FastPathMemory;
+use tidegate_test_support::SeededRng;
 
 /// 1,000 bytes per millisecond, with a burst of 250 packets of 1,000 bytes.
 const UPLOAD: &str = "bandwidth_per_source = { upload = '8Mbit/s' }";
@@ -218,7 +218,7 @@ fn flood_of_sources_frees_no_host() {
 fn run_model(keys: &str, seed: u64, new_flow_percent: u16) -> Vec<i64> {
     let mut shards: [EngineLab; 4] =
         shards(&policy_limiting_outside(&format!("{keys}\n{FAIR_SHARE_OFF}")), 20_000);
-    let (mut rng, mut last_port) = (SeededRng(seed), 20);
+    let (mut rng, mut last_port) = (SeededRng::new(seed), 20);
     let mut one_millisecond = |ms: u64| {
         let packets = if ms % 1_500 < 400 { 0 } else { rng.below(12) };
         let mut bytes = 0;

@@ -2,16 +2,7 @@
 //! until the node restarts.
 
 use super::*;
-use crate::splitmix;
-
-pub(super) struct SeededRng(pub(super) u64);
-
-impl SeededRng {
-    pub(super) fn below(&mut self, end: u16) -> u16 {
-        self.0 = self.0.wrapping_add(splitmix::GOLDEN_GAMMA);
-        (splitmix::finalize(self.0) % u64::from(end)) as u16
-    }
-}
+use tidegate_test_support::SeededRng;
 
 /// Returns policies that add, change, reorder and remove limits. Half of the table is reserved, so that fair
 /// share starts counting early.
@@ -84,7 +75,7 @@ fn counts_return_to_zero_after_random_traffic() {
     // a count twice or removes it from the wrong count.
     let policies = changing_policies();
     for seed in 1..=3 {
-        let (mut c, mut rng) = (overload_pair(&policies[0]), SeededRng(seed));
+        let (mut c, mut rng) = (overload_pair(&policies[0]), SeededRng::new(seed));
         c.node(1).engine.shard_state.set_snat_port_blocks([5, 7].into_iter().collect());
         c.node(2).engine.shard_state.set_snat_port_blocks([6, 8].into_iter().collect());
         for step in 1..3_000 {
@@ -96,7 +87,7 @@ fn counts_return_to_zero_after_random_traffic() {
                 0..70 => send_random_exchange(c.node(node), &mut rng),
                 70..85 => _ = c.node(node).send(&random_flow(&mut rng), RST, 1001, 0),
                 85..95 => c.replicate(),
-                _ => c.wait_ms(rng.below(400).into()),
+                _ => c.wait_ms(rng.below(400)),
             }
         }
         for node in [1, 2] {

@@ -55,7 +55,8 @@ fn restored_sessions_follow_current_policy() {
         dns_flow(OFFICE_HOST, RESOLVER, 0),
     ];
     flows.iter().for_each(|flow| before.open_flow(flow).unwrap());
-    let (mut records, _) = before.engine.shard_state.export_sessions(0, 100, |_| true, before.now);
+    let (mut records, _) =
+        before.engine.shard_state.replica_reader().export_sessions(0, 100, |_| true, before.now);
     records.iter_mut().for_each(|record| record.idle_ms += 61_000);
     // The sessions were created before the new clock started.
     records.iter_mut().for_each(|record| record.age_ms += before.now.0 + 61_000);
@@ -78,7 +79,8 @@ fn restored_session_waits_for_interface_address() {
     routes.ports().for_each(|port| _ = without_addresses.port(port.clone()));
     after.engine.shard_state.set_routes(Arc::new(without_addresses.build()));
     after.now = Now(1);
-    let (records, _) = before.engine.shard_state.export_sessions(0, 100, |_| true, before.now);
+    let (records, _) =
+        before.engine.shard_state.replica_reader().export_sessions(0, 100, |_| true, before.now);
     assert!(
         after.engine.shard_state.restore_session(&records[0], after.now)
             && !after.forwards(&flow, ACK, 1001, 5001)

@@ -10,7 +10,8 @@ use tidegate_rules::{AddressListSnapshot, AddressRanges};
 fn saved(policy: &str, flow: &Tuple) -> SessionRecord {
     let mut lab = overload_lab(policy, 100);
     lab.open_flow(flow).unwrap();
-    let mut record: SessionRecord = lab.engine.shard_state.export_sessions(0, 100, |_| true, lab.now).0[0];
+    let mut record: SessionRecord =
+        lab.engine.shard_state.replica_reader().export_sessions(0, 100, |_| true, lab.now).0[0];
     (record.origin.id.incarnation, record.age_ms) = (0, lab.now.0 + 5_000);
     record
 }
@@ -26,7 +27,7 @@ fn hand_over(c: &mut EngineCluster, node: u16) {
     let lab = c.node(node);
     let (state, mut records) = (&mut lab.engine.shard_state, Vec::new());
     state.set_cluster_view(Arc::new(view));
-    state.scan_for_resync(0, u32::MAX, u64::MAX, &mut |slot| {
+    state.replica_reader().scan_for_resync(0, u32::MAX, u64::MAX, &mut |slot| {
         records.extend(state.replica_reader().session_record(slot, lab.now));
     });
     for record in records {

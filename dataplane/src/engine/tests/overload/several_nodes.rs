@@ -148,8 +148,13 @@ fn late_node_inherits_each_count_once() {
         if is_report_first {
             deliver(&mut c, 2, 3);
         }
-        let counts =
-            c.node(1).engine.shard_state.supplement_for_resync(SlotId(0), incarnation_of(3)).unwrap();
+        let counts = c
+            .node(1)
+            .engine
+            .shard_state
+            .replica_reader()
+            .supplement_for_resync(SlotId(0), incarnation_of(3))
+            .unwrap();
         let id = c.node(3).only_session().id;
         (0..2).for_each(|_| {
             c.node(3).engine.shard_state.apply_supplement(incarnation_of(1), id, &flow, &counts)

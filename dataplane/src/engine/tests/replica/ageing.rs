@@ -117,7 +117,7 @@ fn replica_expires_after_staleness_bound_without_tombstone() {
     assert_eq!(
         (
             c.node(2).engine.shard_state.change_log_head(),
-            c.node(2).engine.shard_state.local_and_received_tombstone_counts()
+            c.node(2).engine.shard_state.replica_reader().local_and_received_tombstone_counts()
         ),
         (1, (0, 0))
     );

@@ -278,9 +278,13 @@ fn resync_scans_tombstones_from_sequence_number() {
     for (n, since_seq) in heads.iter().enumerate() {
         let (mut ports, mut cursor) = (Vec::new(), Some(0));
         while let Some(at) = cursor {
-            cursor = lab.engine.shard_state.scan_deletions(at, 4, *since_seq, lab.now, &mut |deletion| {
-                ports.push(deletion.tuple.src_port)
-            });
+            cursor = lab.engine.shard_state.replica_reader().scan_deletions(
+                at,
+                4,
+                *since_seq,
+                lab.now,
+                &mut |deletion| ports.push(deletion.tuple.src_port),
+            );
         }
         assert_eq!(ports, (4000 + n as u16..4006).collect::<Vec<_>>());
     }

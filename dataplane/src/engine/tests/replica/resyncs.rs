@@ -12,7 +12,7 @@ fn resync(c: &mut EngineCluster, generation: u32) {
     let mut slots = Vec::new();
     let mut cursor = Some(0);
     while let Some(at) = cursor {
-        cursor = engine.shard_state.scan_owned_sessions(at, 3, &mut |slot| slots.push(slot));
+        cursor = engine.shard_state.replica_reader().scan_owned_sessions(at, 3, &mut |slot| slots.push(slot));
     }
     let records: Vec<ReplicationRecord> = slots
         .iter()
@@ -76,7 +76,7 @@ fn sweep_removes_only_sessions_missing_at_owner() {
     assert_eq!(c.session_counts()[1], 6);
     assert_eq!(c.node(2).engine.shard_state.counters().replication.swept, 5);
     assert_eq!(
-        c.node(2).engine.shard_state.local_and_received_tombstone_counts(),
+        c.node(2).engine.shard_state.replica_reader().local_and_received_tombstone_counts(),
         (0, 0),
         "no deletion is replicated for it"
     );

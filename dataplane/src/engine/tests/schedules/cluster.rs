@@ -162,7 +162,7 @@ fn last_router_is_not_misled_by_an_echo() {
     }
     // Node 2 repeats the time of node 1's packet, and its record is 20 ms late.
     let peer = c.node(2);
-    let (records, _) = peer.engine.shard_state.export_sessions(0, 1_000, |_| true, peer.now);
+    let (records, _) = peer.engine.shard_state.replica_reader().export_sessions(0, 1_000, |_| true, peer.now);
     c.node(1).wait_ms(20);
     c.apply(2, 1, &super::super::replica::ReplicationRecord::Session(records[0]));
     for node in [1, 2] {
@@ -176,8 +176,12 @@ fn last_router_is_not_misled_by_an_echo() {
 fn restored_connection_is_not_reset_without_quorum() {
     let policy = expiring(POLICY, "");
     let (mut stopped, mut c) = (pair(&policy), EngineCluster::with_policy(2, &policy));
-    let (records, _) =
-        stopped.nodes.remove(0).engine.shard_state.export_sessions(0, 1_000, |_| true, stopped.node(1).now);
+    let (records, _) = stopped.nodes.remove(0).engine.shard_state.replica_reader().export_sessions(
+        0,
+        1_000,
+        |_| true,
+        stopped.node(1).now,
+    );
     cut_off(&mut c, 1);
     let lab = c.node(1);
     assert!(lab.engine.shard_state.restore_session(&records[0], lab.now));

@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::engine::tests::session_events::take_session_events;
-use crate::splitmix;
 use std::collections::BTreeMap;
 use tidegate_rules::{AddressListSnapshot, AddressRanges, Policy};
+use tidegate_test_support::SeededRng;
 
 const SEEDS: u64 = 60;
 const CHANGES_PER_SEED: usize = 6;
@@ -61,42 +61,33 @@ fn policy_text([deny, permit, applications, tables @ ..]: Choices) -> String {
     )
 }
 
-struct Dice(u64);
+struct Dice(SeededRng);
 
 impl Dice {
-    fn below(&mut self, count: usize) -> usize {
-        self.0 = splitmix::next_output(self.0);
-        (self.0 % count as u64) as usize
-    }
-
-    fn pick<T: Copy>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len())]
-    }
-
     /// Returns an earlier policy, or the latest with up to two changes.
     fn next_policy(&mut self, history: &[Choices]) -> Choices {
         let mut choices = *history.last().unwrap();
-        if self.below(3) == 0 {
-            return self.pick(history);
+        if self.0.below(3) == 0 {
+            return self.0.choose(history);
         }
-        for part in [self.below(CHOICES.len()), self.pick(&[0, 1, 3, 3])] {
-            choices[part] = self.pick(CHOICES[part]);
+        for part in [self.0.below(CHOICES.len()), self.0.choose(&[0, 1, 3, 3])] {
+            choices[part] = self.0.choose(CHOICES[part]);
         }
         choices
     }
 
     fn flow(&mut self, src_port: u16) -> (Neighbour, Tuple) {
-        let (family, protocol) = (self.pick(&[V4, V6]), self.pick(&[proto::TCP, proto::UDP]));
-        let (from, tuple) = match self.below(4) {
+        let (family, protocol) = (self.0.choose(&[V4, V6]), self.0.choose(&[proto::TCP, proto::UDP]));
+        let (from, tuple) = match self.0.below(4) {
             0 => (ProviderA, inbound(family, protocol, PUBLIC_A, src_port)),
             1 => (Lan, Tuple { dst: ip(EMBEDDED_REMOTE), ..outbound(V6, protocol, src_port) }),
             _ => (Lan, outbound(family, protocol, src_port)),
         };
-        (from, Tuple { dst_port: self.pick(&[443, 443, 21]), ..tuple })
+        (from, Tuple { dst_port: self.0.choose(&[443, 443, 21]), ..tuple })
     }
 
     fn lists(&mut self) -> Arc<AddressListSnapshot> {
-        let listed = self.pick(&[HOST, REMOTE]).map(|it| it.parse::<IpAddr>().unwrap().into());
+        let listed = self.0.choose(&[HOST, REMOTE]).map(|it| it.parse::<IpAddr>().unwrap().into());
         let lists = [("listed".to_owned(), Arc::new(AddressRanges::from_prefixes(&listed)))];
         Arc::new(AddressListSnapshot { lists: lists.into_iter().collect(), ..Default::default() })
     }
@@ -133,10 +124,10 @@ fn watch(site: &mut Site, candidate: &Policy) -> FlowPreview {
 
 /// Runs one history of changes, and counts the kinds of prediction that came true.
 fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
-    let (mut dice, mut site) = (Dice(seed), Site::standalone(TwoZones, NO_NAT));
+    let (mut dice, mut site) = (Dice(SeededRng::new(seed)), Site::standalone(TwoZones, NO_NAT));
     site.set_routes(&[ProviderA], &[ProviderB]);
     let routes = site.active().engine.shard_state.routes.clone();
-    let mut history = vec![CHOICES.map(|part| dice.pick(part))];
+    let mut history = vec![CHOICES.map(|part| dice.0.choose(part))];
     let (first, mut ports) = (compile(&mut site, history[0]), 2000..);
     site.active().engine.set_policy(Arc::new(first));
     for _ in 0..CHANGES_PER_SEED {
@@ -146,7 +137,7 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
         let mut preview = watch(&mut site, &candidate);
 
         // The time and the lists change after the watch has begun.
-        let (time, lists, lab) = (Some(dice.pick(&[EDGE - 1, EDGE])), dice.lists(), site.active());
+        let (time, lists, lab) = (Some(dice.0.choose(&[EDGE - 1, EDGE])), dice.lists(), site.active());
         let switched = lab.engine.shard_state.policy().unwrap().at_time(time);
         lab.engine.shard_state.switch_timed_rules(&switched, lab.now);
         lab.set_address_lists((*lists).clone());
@@ -162,7 +153,7 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
             watched.push((from, sent, started, preview.judge(&started).expect(&context)));
             let flow = Flow { from, sent, to, received };
             site.send(to, frames::transport(&received.reversed(), SYN | ACK, (5000, 1001), "")).unwrap();
-            if sent.protocol == proto::TCP || dice.below(2) == 0 {
+            if sent.protocol == proto::TCP || dice.0.below(2) == 0 {
                 site.request(&flow).unwrap();
             }
         }

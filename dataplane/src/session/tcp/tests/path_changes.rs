@@ -5,6 +5,7 @@
 
 use super::*;
 use std::collections::VecDeque;
+use tidegate_test_support::SeededRng;
 
 const NODE_COUNT: usize = 3;
 const WINDOW_SCALE: u8 = 7;
@@ -14,22 +15,6 @@ const FORGED_SEQ_OFFSET: u32 = 0x4000_0000;
 /// The longest allowed stall: the seconds until a bound is relearned, plus one retransmission.
 const STALL_TIMEOUT_MS: u32 = 6_500;
 const RETRANSMIT_MS: u32 = 600;
-
-/// An xorshift64* generator. Each seed produces one scenario.
-struct ScenarioRng(u64);
-
-impl ScenarioRng {
-    fn below(&mut self, n: u32) -> u32 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        ((self.0.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33) % u64::from(n)) as u32
-    }
-
-    fn chance(&mut self, percent: u32) -> bool {
-        self.below(100) < percent
-    }
-}
 
 /// The send and receive state of a simulated TCP endpoint.
 #[derive(Clone, Debug)]
@@ -59,7 +44,7 @@ impl TcpEndpoint {
     }
 
     /// Returns new data if `has_data` is set and the window allows it, or otherwise a pending acknowledgement.
-    fn next_segment(&mut self, random: &mut ScenarioRng, has_data: bool) -> Option<TcpHeaderFields> {
+    fn next_segment(&mut self, random: &mut SeededRng, has_data: bool) -> Option<TcpHeaderFields> {
         let len = 1 + random.below(MAX_SEGMENT_BYTES);
         let in_flight = self.snd_nxt.wrapping_sub(self.snd_una);
         if has_data && in_flight + len <= self.snd_wnd {
@@ -113,7 +98,7 @@ struct ReplicationMessage {
 }
 
 struct TcpSimulation {
-    random: ScenarioRng,
+    random: SeededRng,
     now_ms: u32,
     endpoints: [TcpEndpoint; 2],
     nodes: Vec<TestConnection>,
@@ -135,7 +120,7 @@ struct TcpSimulation {
 
 impl TcpSimulation {
     fn new(seed: u64) -> TcpSimulation {
-        let mut random = ScenarioRng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let mut random = SeededRng::new(seed);
         let isn = [random.below(u32::MAX), random.below(u32::MAX)];
         let rcv_wnd = [200_000, 1_000_000, 4_000_000][random.below(3) as usize];
         let scaled = |tcp: TcpHeaderFields| TcpHeaderFields {
@@ -202,7 +187,7 @@ impl TcpSimulation {
         if result != TrackingResult::OutOfWindow {
             self.last_forwarded_ms[node] = self.now_ms;
             self.forwarded[node][direction] += 1;
-            if !self.random.chance(self.loss_percent) {
+            if !self.random.chance_percent(self.loss_percent.into()) {
                 self.endpoints[direction.opposite()].receive(tcp, self.now_ms);
             }
         }
@@ -215,7 +200,7 @@ impl TcpSimulation {
         let seen = self.nodes[from].seen_ms;
         self.log(|| format!("node {from} tells that it sees {seen:?}"));
         for to in (0..NODE_COUNT).filter(|to| *to != from) {
-            if self.random.chance(self.replication_loss_percent) {
+            if self.random.chance_percent(self.replication_loss_percent.into()) {
                 continue;
             }
             let arrival_ms = self.now_ms + 1 + self.random.below(20);
@@ -299,7 +284,7 @@ impl TcpSimulation {
                 self.forward_segment(direction, &tcp);
             }
         }
-        if self.random.chance(forged_percent) {
+        if self.random.chance_percent(forged_percent.into()) {
             self.inject_forged_segment();
         }
     }
@@ -336,7 +321,7 @@ fn run_scenario(sim: &mut TcpSimulation) {
     for _ in 0..path_changes {
         let has_data = [[true, false], [false, true], [true, true]][sim.random.below(3) as usize];
         sim.change_paths();
-        if sim.random.chance(30) {
+        if sim.random.chance_percent(30.0) {
             // Idle for a while.
             sim.now_ms += [100, 3_000, 8_000, 60_000][sim.random.below(4) as usize];
         }

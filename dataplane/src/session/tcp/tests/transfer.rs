@@ -66,13 +66,8 @@ fn run_transfer(
     loss_percent: u32,
     window_max: u32,
 ) {
-    let mut state = seed | 1;
-    let mut random = move || {
-        state ^= state << 13;
-        state ^= state >> 17;
-        state ^= state << 5;
-        state >> 4
-    };
+    let mut rng = tidegate_test_support::SeededRng::new(seed.into());
+    let mut random = move || rng.below(1_u32 << 28);
     let scaled = |tcp: TcpHeaderFields| TcpHeaderFields { window_scale: Some(WINDOW_SCALE), ..tcp };
     let mut conn = TestConnection::from_first_segment(&scaled(seg(SYN, isn, 0, 0)));
     let first = isn.wrapping_add(1);

@@ -14,7 +14,7 @@ const UNCOLLAPSED_FLOWS_MAX: usize = 10;
 
 /// Renders the full report as a page that can be saved, sent and printed.
 pub fn html_report(report: &DrillReport) -> String {
-    let verdict = text::verdict_name(report.verdict);
+    let verdict = report.verdict.into_str();
     let name = escape_for_html(&report.name);
     let charts = render_charts(report);
     let charts = if charts.is_empty() { charts } else { format!("<h2>Timing</h2>\n{charts}") };
@@ -41,7 +41,7 @@ fn checks_section(report: &DrillReport) -> String {
     let checks = text::checks_worst_first(report);
     let (checks, omitted_note) = truncate_with_note(&checks, ROWS_SHOWN_MAX, "checks are");
     let rows = checks.iter().map(|check| {
-        let verdict = text::verdict_name(check.verdict);
+        let verdict = check.verdict.into_str();
         vec![
             TableCell(verdict, verdict.to_owned()),
             TableCell("name", escape_for_html(check.display_name())),

@@ -45,7 +45,7 @@ fn render_test_case(report: &DrillReport, needs_id: bool) -> String {
             )
         }
         other => {
-            let reason = format!("{}: {}", text::verdict_name(other), report.summary);
+            let reason = format!("{}: {}", other.into_str(), report.summary);
             format!("<skipped message=\"{}\"/>", escape_attribute(reason.trim_end_matches(": ")))
         }
     };
@@ -69,7 +69,7 @@ fn format_checks(report: &DrillReport) -> String {
     let line = |check: &&tidegate_api::DrillCheck| {
         let [name, expected, found] =
             [check.display_name(), &check.expected, &check.found].map(escape_invisible);
-        format!("{}: {name}: expected {expected}, found {found}\n", text::verdict_name(check.verdict))
+        format!("{}: {name}: expected {expected}, found {found}\n", check.verdict.into_str())
     };
     text::checks_worst_first(report).iter().take(text::ROWS_SHOWN_MAX).map(line).collect()
 }

@@ -8,7 +8,7 @@ const FLOWS_SHOWN_MAX: usize = 10;
 
 /// Renders the full report, starting with the verdict and the checks, which readers need first.
 pub fn markdown_report(report: &DrillReport) -> String {
-    let verdict = text::verdict_name(report.verdict).to_uppercase();
+    let verdict = report.verdict.into_str().to_uppercase();
     let mut out = format!("## Drill {}: {verdict}\n", escape_inline(&report.name));
     if !report.summary.is_empty() {
         // The bold label keeps the summary from being parsed as a list or heading.
@@ -33,7 +33,7 @@ fn append_checks(out: &mut String, report: &DrillReport) {
     let rows = checks.iter().map(|check| {
         let verdict = match check.verdict {
             DrillVerdict::Failed => "**FAILED**",
-            other => text::verdict_name(other),
+            other => other.into_str(),
         };
         vec![
             verdict.to_owned(),

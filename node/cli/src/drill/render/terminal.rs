@@ -59,7 +59,7 @@ fn append_field(out: &mut String, label: &str, value: &str) {
 
 /// Appends the verdict, such as `PASSED: drill kill-active`, and its reason.
 fn append_verdict(out: &mut String, report: &DrillReport) {
-    let verdict = text::verdict_name(report.verdict).to_uppercase();
+    let verdict = report.verdict.into_str().to_uppercase();
     out.push_str(&format!("{verdict}: drill {}\n", escape_invisible(&report.name)));
     if !report.summary.is_empty() {
         append_wrapped(out, "", &report.summary);

@@ -2,6 +2,7 @@
 
 use tidegate_api::MemberRole;
 pub(super) use tidegate_api::markup::{escape_invisible, escape_xml_special_chars};
+pub(super) use tidegate_api::value_text::format_duration_ms;
 use tidegate_api::{
     DrillCheck, DrillFlow, DrillReport, DrillSessions, DrillStep, DrillVerdict, LostSessions,
 };
@@ -16,35 +17,12 @@ pub(super) const DAY_MS: f64 = 86_400_000.0;
 /// counts only these sessions as lost.
 const UNKNOWN_SESSION_END_CAUSE: &str = "unknown";
 
-/// Returns the verdict as it is spelled in JSON.
-pub(super) fn verdict_name(verdict: DrillVerdict) -> &'static str {
-    match verdict {
-        DrillVerdict::Running => "running",
-        DrillVerdict::Passed => "passed",
-        DrillVerdict::Failed => "failed",
-        DrillVerdict::Inconclusive => "inconclusive",
-        DrillVerdict::Stopped => "stopped",
-    }
-}
-
 /// Returns the display name of a step's kind, such as `first packet`.
 pub(super) fn step_kind_display_name(kind: &str) -> String {
     match kind {
         "decide" => "takeover".to_owned(),
         "whole" => "health check".to_owned(),
         other => other.replace('_', " "),
-    }
-}
-
-/// Formats a duration: `3.2 ms`, `104 ms`, `2.41 s`, `62.0 s`.
-pub(super) fn format_duration_ms(ms: f64) -> String {
-    match ms {
-        0.0 => "0 ms".to_owned(),
-        _ if ms < 9.95 && ms.fract() != 0.0 => format!("{ms:.1} ms"),
-        _ if ms < 999.5 => format!("{ms:.0} ms"),
-        _ if ms < 9_995.0 => format!("{:.2} s", ms / 1000.0),
-        _ if ms < DAY_MS => format!("{:.1} s", ms / 1000.0),
-        _ => "over a day".to_owned(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Compares the shortcuts of `session list` and `top` with the full listing.
 
 use super::*;
-use crate::control::sessions::sort::SortOrder;
+use crate::commands::sessions::sort::SortOrder;
 use tidegate_api::session_row::{HEADINGS, SessionRow};
 
 /// Returns a node with UDP sessions in several slices of two workers, and a TCP session. The first UDP sessions

@@ -28,9 +28,9 @@ use tidegate_sync_net::cluster::LocalClusterMember;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(super) struct ControlFixture {
-    pub(super) client: ControlClient,
-    pub(super) node: Arc<Node>,
+pub(crate) struct ControlFixture {
+    pub(crate) client: ControlClient,
+    pub(crate) node: Arc<Node>,
     _tasks: JoinSet<()>,
     _stop: watch::Sender<bool>,
     _socket: ControlSocket,
@@ -40,7 +40,7 @@ pub(super) struct ControlFixture {
 
 impl ControlFixture {
     /// Serves a control socket for `node` in `dir`.
-    pub(super) fn from_node(
+    pub(crate) fn from_node(
         dir: tempfile::TempDir,
         node: Arc<Node>,
         mut tasks: JoinSet<()>,
@@ -62,11 +62,11 @@ impl ControlFixture {
     }
 
     /// Returns the node's cluster handle. Panics if the node is standalone.
-    pub(super) fn cluster_handle(&self) -> LocalClusterMember {
+    pub(crate) fn cluster_handle(&self) -> LocalClusterMember {
         self.node.core.membership.cluster().expect("the node is in no cluster")
     }
 
-    pub(super) async fn new(
+    pub(crate) async fn new(
         name: &str,
         workers: u16,
         capacity: u32,
@@ -87,7 +87,7 @@ async fn new_fixture(
     fixture_and_node(name, workers, capacity, flows, hung_workers).await.0
 }
 
-pub(super) async fn fixture_and_node(
+pub(crate) async fn fixture_and_node(
     name: &str,
     workers: u16,
     capacity: u32,
@@ -102,7 +102,7 @@ pub(super) async fn fixture_and_node(
     (ControlFixture::from_node(dir, node.clone(), tasks), node)
 }
 
-pub(super) async fn list_sessions(
+pub(crate) async fn list_sessions(
     fixture: &ControlFixture,
     query: &SessionQuery,
 ) -> (Vec<SessionDetails>, SessionListEnd) {
@@ -116,7 +116,7 @@ pub(super) async fn list_sessions(
     }
 }
 
-pub(super) fn query_with(change: impl FnOnce(&mut SessionQuery)) -> SessionQuery {
+pub(crate) fn query_with(change: impl FnOnce(&mut SessionQuery)) -> SessionQuery {
     let mut q = SessionQuery::default();
     change(&mut q);
     q

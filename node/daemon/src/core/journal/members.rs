@@ -1,11 +1,12 @@
 //! Records membership changes from the cluster's replicated audit log.
 
 use super::EventJournal;
-use super::JournalEvent;
-use super::describe::membership_dedup_key;
+use super::event;
+use super::event::membership_dedup_key;
 use crate::core::display::member_name;
 use crate::core::membership::ClusterMembership;
 use std::sync::Arc;
+use tidegate_api::EventInfo;
 use tidegate_sync::cluster::{AuditEntry, ClusterState, stored_text_for_display};
 use tidegate_sync_net::cluster::LocalClusterMember;
 use tidegate_util::unix_ms;
@@ -82,12 +83,12 @@ fn membership_change_kind(entry: &AuditEntry, since_ms: u64) -> Option<&'static 
         .map(|(_, change_kind)| *change_kind)
 }
 
-fn membership_event(state: &ClusterState, entry: &AuditEntry, change_kind: &'static str) -> JournalEvent {
+fn membership_event(state: &ClusterState, entry: &AuditEntry, change_kind: &'static str) -> EventInfo {
     let cause = format!("requested by {} on {}", entry.requested_by, member_name(state, entry.via_node));
-    JournalEvent::MembershipChanged {
+    event::membership_changed(
         change_kind,
-        text: stored_text_for_display(&entry.description),
-        cause,
-        log_index: entry.raft_log_index,
-    }
+        stored_text_for_display(&entry.description),
+        &cause,
+        entry.raft_log_index,
+    )
 }

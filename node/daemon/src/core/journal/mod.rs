@@ -5,26 +5,23 @@
 //! |---|---|
 //! | `clock` | Timestamps that never precede a known event |
 //! | `file` | Size-limited storage on disk |
-//! | `event` | The kinds of events |
+//! | `event` | The events, with their names and texts |
 //! | `members` | Membership changes from the cluster's audit log |
 //! | `policy` | Policy activation events |
-//! | `describe` | Event names and message texts |
 //! | `retention` | Which events give way to newer ones |
 //! | `writer` | The thread that stores events |
 //!
 //! Recording an event never waits for the disk, because the heartbeat thread records events too.
 
 mod clock;
-mod describe;
-mod event;
+pub(crate) mod event;
 mod file;
 mod members;
 mod policy;
 mod retention;
 mod writer;
 
-pub(crate) use describe::fill_in_node_names;
-pub(crate) use event::JournalEvent;
+pub(crate) use event::fill_in_node_names;
 pub(crate) use members::run_membership_recorder;
 pub(crate) use policy::PendingPolicyEvent;
 pub(crate) use retention::keep_newest_events;
@@ -106,12 +103,12 @@ impl EventJournal {
             Some("ending") => "the previous run shut down cleanly",
             Some(_) => "the previous run did not shut down cleanly: it was killed, crashed or lost power",
         };
-        self.record(JournalEvent::Started { cause: cause.to_owned() });
+        self.record(event::started(cause));
     }
 
     /// Records an event with the current time. Never blocks.
-    pub(crate) fn record(&self, event: JournalEvent) {
-        let stamped = EventInfo { at_unix_ms: self.shared.clock.next_timestamp(unix_ms()), ..event.into() };
+    pub(crate) fn record(&self, event: EventInfo) {
+        let stamped = EventInfo { at_unix_ms: self.shared.clock.next_timestamp(unix_ms()), ..event };
         if self.writer_queue.try_send(JournalWriterCommand::Store(Box::new(stamped))).is_err() {
             self.shared.dropped_events.fetch_add(1, Ordering::Relaxed);
         }
@@ -136,7 +133,7 @@ impl EventJournal {
             }
             CoordinatorEvent::PeerUp { .. } | CoordinatorEvent::PeerDown { .. } => {}
         }
-        self.record(event.into());
+        self.record(event::from_coordinator(event));
     }
 
     /// Returns the timestamp of the newest known event, local or remote. Peers receive it so that their later

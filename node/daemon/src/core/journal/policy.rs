@@ -1,9 +1,9 @@
 //! Builds the journal events for policy activations, with their origin and the time that they took.
 
-use super::JournalEvent;
-use super::event::PolicyChangeKind;
+use super::event::{PolicyChangeKind, policy_changed};
 use crate::core::display::member_name;
 use std::time::Instant;
+use tidegate_api::EventInfo;
 use tidegate_sync::cluster::{ClusterState, RevisionSource, RevisionState};
 use tidegate_sync_net::cluster::EnforcedPolicy;
 use tidegate_sync_net::cluster::{LocalClusterMember, MembershipState};
@@ -45,36 +45,14 @@ impl PendingPolicyEvent {
     }
 
     /// Returns the event to record once all workers have the policy.
-    pub(crate) fn into_activated_event(self) -> JournalEvent {
-        let PendingPolicyEvent { kind, revision, sha256, cause, started_at } = self;
-        let ms = started_at.elapsed().as_millis();
-        JournalEvent::PolicyChanged { kind, revision, sha256, cause, duration_ms: Some(ms as u64) }
+    pub(crate) fn into_activated_event(self) -> EventInfo {
+        let event = policy_changed(self.kind, self.revision, self.sha256, &self.cause.unwrap_or_default());
+        EventInfo { took_ms: Some(self.started_at.elapsed().as_millis() as u64), ..event }
     }
 
     /// Returns the event to record if this node cannot enforce the policy.
-    pub(crate) fn into_refused_event(self, error: &str) -> JournalEvent {
-        let PendingPolicyEvent { revision, sha256, .. } = self;
-        JournalEvent::PolicyChanged {
-            kind: PolicyChangeKind::Refused,
-            revision,
-            sha256,
-            cause: Some(error.to_owned()),
-            duration_ms: None,
-        }
-    }
-}
-
-impl JournalEvent {
-    /// Builds the event for a standalone node that has loaded its policy file.
-    pub(crate) fn policy_file_loaded(revision: u32, file: &str) -> JournalEvent {
-        let cause = Some(format!("read from {file}"));
-        JournalEvent::PolicyChanged {
-            kind: PolicyChangeKind::Local,
-            revision: Some(revision),
-            sha256: None,
-            cause,
-            duration_ms: None,
-        }
+    pub(crate) fn into_refused_event(self, error: &str) -> EventInfo {
+        policy_changed(PolicyChangeKind::Refused, self.revision, self.sha256, error)
     }
 }
 

@@ -4,8 +4,8 @@ use crate::fake::create_temp_dir;
 use std::fs::OpenOptions;
 use std::io::Write;
 
-fn node_down_event(node: u16) -> JournalEvent {
-    JournalEvent::NodeDown { node }
+fn node_down_event(node: u16) -> EventInfo {
+    event::node_down(node)
 }
 
 /// Flushes the journal and returns all its events.
@@ -26,7 +26,7 @@ fn events_survive_restart_in_order() {
     let journal = EventJournal::open(&dir.path().join("cluster"));
     journal.record_daemon_start();
     journal.record(node_down_event(2));
-    journal.record(JournalEvent::Stopping { cause: "SIGTERM".into() });
+    journal.record(event::stopping("SIGTERM"));
     let first = flushed_events(&journal);
     drop(journal);
     let journal = EventJournal::open(&dir.path().join("cluster"));
@@ -140,7 +140,7 @@ fn list_edits_do_not_displace_other_events() {
     let journal = EventJournal::open(dir.path());
     journal.record(node_down_event(2));
     for _ in 0..=IN_MEMORY_EVENTS_MAX {
-        journal.record(JournalEvent::ListEdited { text: "x".repeat(200), cause: String::new() });
+        journal.record(event::list_edited("x".repeat(200), ""));
         journal.flush();
     }
     for journal in [journal, EventJournal::open(dir.path())] {

@@ -2,7 +2,7 @@
 
 use super::file::JournalFiles;
 use super::retention::keep_newest_events;
-use super::{IN_MEMORY_EVENTS_MAX, JournalEvent, SharedJournalState};
+use super::{IN_MEMORY_EVENTS_MAX, SharedJournalState, event};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,10 +74,7 @@ impl JournalWriter {
             let dropped = self.shared.dropped_events.swap(0, Ordering::Relaxed);
             if dropped > 0 {
                 let at_unix_ms = self.shared.clock.next_timestamp(unix_ms());
-                self.number_and_store_event(EventInfo {
-                    at_unix_ms,
-                    ..JournalEvent::EventsDropped { count: dropped }.into()
-                });
+                self.number_and_store_event(EventInfo { at_unix_ms, ..event::events_dropped(dropped) });
             }
         }
     }

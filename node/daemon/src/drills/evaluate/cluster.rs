@@ -78,7 +78,7 @@ pub(super) fn check_active_node(
     // A preemption that was pending changes which nodes the drill's fault affects.
     let follows_preemption = |event: &&EventInfo| {
         let first = takeovers.iter().find(|it| it.redundancy_group == event.redundancy_group);
-        first.is_some_and(|it| it.cause.as_deref() == Some(ClaimReason::Priority.name()))
+        first.is_some_and(|it| it.cause.as_deref() == Some(ClaimReason::Priority.into_str()))
     };
     let is_only_preemption: bool = takeovers.iter().all(follows_preemption);
     let has_no_active_node =

@@ -19,7 +19,7 @@ mod privacy;
 pub(crate) use load_charts::NodeLoadHistory;
 
 use crate::core::journal::keep_newest_events;
-use crate::drills::reports::PassedDrill;
+use crate::drill_state::reports::PassedDrill;
 use crate::node::Node;
 use crate::redundancy;
 use banner::{render_health_banner, render_message};

@@ -68,7 +68,7 @@ impl FlowLogs {
         };
         for server in &config.syslog {
             let (feed, counters) =
-                logs.add_destination(format!("{}:{}", server.transport.name(), server.server));
+                logs.add_destination(format!("{}:{}", server.transport.into_str(), server.server));
             let encoder: SyslogEncoder = SyslogEncoder::new(&config.name, server);
             let messages = SyslogMessages { feed, builder: logs.builder.clone(), encoder };
             spawn_syslog_sender(server, messages, counters, tasks);
@@ -221,7 +221,7 @@ impl FlowLogs {
 fn log_to_stderr(kind: RecordKind, record: &FlowRecord, dropped: u64) {
     tracing::info!(
         target: "tidegate::flow",
-        event = kind.name(),
+        event = kind.into_str(),
         session = record.session_id,
         reason = record.end_reason,
         start = record.started_at,

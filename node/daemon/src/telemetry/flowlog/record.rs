@@ -106,13 +106,13 @@ pub(crate) fn session_record(
     FlowRecord {
         session_id: Some(event.id.to_string()),
         source_mac: event.source_mac.map(|mac| mac.to_string()),
-        state: Some(event.state.name().to_owned()),
+        state: Some(event.state.into_str().to_owned()),
         previous_state: match event.kind {
-            SessionEventKind::StateChanged { from } => Some(from.name().to_owned()),
+            SessionEventKind::StateChanged { from } => Some(from.into_str().to_owned()),
             _ => None,
         },
         end_reason: match event.kind {
-            SessionEventKind::Ended(reason) => Some(reason.name().to_owned()),
+            SessionEventKind::Ended(reason) => Some(reason.into_str().to_owned()),
             _ => None,
         },
         displaced: event.is_displaced.then_some(true),

@@ -10,13 +10,18 @@ use tidegate_dataplane::engine::{EngineEvent, SessionEventKind};
 use tidegate_rules::Action;
 
 /// The type of a record, which determines its MSGID.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(const_into_str)]
 pub(super) enum RecordKind {
+    #[strum(serialize = "session_create")]
     Create,
+    #[strum(serialize = "session_close")]
     Close,
     /// A first packet was denied.
+    #[strum(serialize = "flow_deny")]
     Deny,
     /// A first packet was rejected.
+    #[strum(serialize = "flow_reject")]
     Reject,
 }
 
@@ -32,16 +37,6 @@ impl RecordKind {
             EngineEvent::Refused(e) if e.action == Action::Reject => Some(RecordKind::Reject),
             EngineEvent::Refused(_) => Some(RecordKind::Deny),
             _ => None,
-        }
-    }
-
-    /// Returns the stable event name used on stderr.
-    pub(super) fn name(self) -> &'static str {
-        match self {
-            RecordKind::Create => "session_create",
-            RecordKind::Close => "session_close",
-            RecordKind::Deny => "flow_deny",
-            RecordKind::Reject => "flow_reject",
         }
     }
 

@@ -5,10 +5,11 @@
 //! apply to each kind separately, so that one flood cannot hide another kind of limit.
 
 use super::hit::NamedHit;
-use crate::core::journal::JournalEvent;
+use crate::core::journal::event;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
+use tidegate_api::EventInfo;
 use tidegate_api::{LimitAction, LimitEpisode};
 use tidegate_dataplane::engine::{LimitHit, LimitKind};
 use tidegate_dataplane::names::ZoneId;
@@ -151,12 +152,8 @@ impl Episode {
         }
     }
 
-    pub(super) fn start_event(&self) -> JournalEvent {
-        JournalEvent::LimitReached {
-            action: self.latest_hit.action(),
-            text: self.summary(),
-            cause: self.describe_latest_hit(),
-        }
+    pub(super) fn start_event(&self) -> EventInfo {
+        event::limit_reached(self.latest_hit.action(), self.summary(), &self.describe_latest_hit())
     }
 
     fn status_message(&self) -> String {

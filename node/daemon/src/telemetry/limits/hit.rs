@@ -35,7 +35,7 @@ impl NamedHit {
 
     /// Returns the stable name of the kind of limit, for JSON, metrics and log fields.
     pub(super) fn kind_name(&self) -> &'static str {
-        kind_name(self.hit.kind)
+        self.hit.kind.into_str()
     }
 
     pub(crate) fn action(&self) -> LimitAction {
@@ -208,21 +208,6 @@ impl NamedHit {
 
 fn format_rate(rate: SessionRate) -> String {
     format!("{} per {}", rate.sessions, if rate.period_s == 1 { "second" } else { "minute" })
-}
-
-pub(super) fn kind_name(kind: LimitKind) -> &'static str {
-    match kind {
-        LimitKind::TableFull => "table_full",
-        LimitKind::TableReserve => "table_reserved",
-        LimitKind::SourceShare => "source_share",
-        LimitKind::DestinationShare => "destination_share",
-        LimitKind::NatPortShare => "nat_port_share",
-        LimitKind::NatPortsExhausted => "nat_ports_exhausted",
-        LimitKind::SessionsPerSource => "sessions_per_source",
-        LimitKind::SessionsPerDestination => "sessions_per_destination",
-        LimitKind::NewSessionRate => "new_per_source",
-        LimitKind::SynFlood => "syn_flood",
-    }
 }
 
 #[cfg(test)]

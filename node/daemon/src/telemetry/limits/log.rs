@@ -1,6 +1,6 @@
 //! Writes the log lines about limits that new flows reach, at a limited rate (J14).
 
-use super::hit::{NamedHit, kind_name};
+use super::hit::NamedHit;
 use crate::core::display::{l4_port_for_display, protocol_name};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -57,7 +57,7 @@ impl LimitHitLog {
     fn try_admit(&self, hit: &LimitHit, flows: u32, now: Instant) -> Option<u64> {
         let limiter: &LogRateLimiter = &self.rate_limiters[usize::from(hit.is_log_only)];
         let other_flows: u64 = flows.saturating_sub(1).into();
-        let suppressed: Option<u64> = limiter.try_acquire_for_several(kind_name(hit.kind), other_flows, now);
+        let suppressed: Option<u64> = limiter.try_acquire_for_several(hit.kind.into_str(), other_flows, now);
         self.suppressed_lines.fetch_add(other_flows + u64::from(suppressed.is_none()), Ordering::Relaxed);
         suppressed
     }

@@ -123,7 +123,7 @@ fn random_bit_flips_are_detected_or_harmless() {
             .filter(|(_, p)| p.iter().any(|b| *b != 0))
             .map(|(number, _)| number * 4_096)
             .collect();
-        let mut random = TestRng(seed);
+        let mut random = SeededRng::new(seed);
         let counts = open_corrupted_images(&model, flips, move |_| {
             let page = used_pages[random.below(used_pages.len())];
             flip_bit(&image, (page + random.below(4_096)) * 8 + random.below(8))
@@ -138,13 +138,13 @@ fn overwritten_ranges_are_detected_or_harmless() {
     const IMAGE_COUNT: usize = 600;
     let (images, model) = images_and_model();
     for (image, seed) in images.into_iter().zip([21, 22]) {
-        let mut random = TestRng(seed);
+        let mut random = SeededRng::new(seed);
         let counts = open_corrupted_images(&model, IMAGE_COUNT, move |_| {
             let mut image = image.clone();
             let from = random.below(image.len());
             let to = (from + (1 << random.below(17))).min(image.len());
             let noise = random.below(2) == 0;
-            image[from..to].iter_mut().for_each(|b| *b = if noise { random.next() as u8 } else { 0 });
+            image[from..to].iter_mut().for_each(|b| *b = if noise { random.next_u64() as u8 } else { 0 });
             (format!("bytes {from}..{to}, noise {noise}"), image)
         });
         assert!(counts.rejected > IMAGE_COUNT / 5, "{counts:?}");
@@ -192,7 +192,7 @@ fn rolled_back_database_is_detected() {
 fn corruption_after_open_is_detected_on_read() {
     // Fails if reads trust redb, which returns or panics on data that was corrupted after opening.
     let (images, model) = images_and_model();
-    let (mut random, mut detected) = (TestRng(31), 0);
+    let (mut random, mut detected) = (SeededRng::new(31), 0);
     for _ in 0..300 {
         let disk = TestDisk::from_image(&images[0]);
         let store = RaftStore::open_with_cache(disk.clone(), 0).unwrap();

@@ -22,7 +22,7 @@ pub(super) fn image_after_crash(
     synced_image: &[u8],
     ops: &[DiskOp],
     outcome: UnsyncedWriteOutcome,
-    random: &mut TestRng,
+    random: &mut SeededRng,
 ) -> Vec<u8> {
     let mut image = synced_image.to_vec();
     for op in ops {
@@ -82,7 +82,7 @@ fn crash_after_every_op(outcomes: &[UnsyncedWriteOutcome], seed: u64) -> (usize,
     }
     let ops = disk.ops();
     store.drop_without_writing();
-    let mut random = TestRng(seed);
+    let mut random = SeededRng::new(seed);
     let (mut rolled_back, mut completed) = (0, 0);
     let (mut image, mut synced_ops) = (Vec::new(), 0);
     for crash_point in creation_ops..=ops.len() {
@@ -147,7 +147,7 @@ fn crash_during_repair_loses_nothing() {
     let disk = TestDisk::from_image(&image);
     RaftStore::open(disk.clone()).unwrap().close().unwrap();
     let ops = disk.ops();
-    let mut random = TestRng(5);
+    let mut random = SeededRng::new(5);
     for crash_point in 0..=ops.len() {
         let synced_ops =
             ops[..crash_point].iter().rposition(|op| matches!(op, DiskOp::Sync)).map_or(0, |at| at + 1);

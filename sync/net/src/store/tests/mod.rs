@@ -14,6 +14,7 @@ use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, Storage};
 use tidegate_sync::cluster::StoreId;
 use tidegate_sync::raft::{RaftLogStore, StoreBatch, StoreError};
+use tidegate_test_support::SeededRng;
 
 const STORE_ID: StoreId = StoreId([7; 16]);
 
@@ -109,8 +110,8 @@ fn test_snapshot(index: u64, term: u64, data_len: usize) -> Snapshot {
 
 /// Returns pseudo-random bytes derived from `seed`.
 fn random_bytes(seed: u64, data_len: usize) -> Vec<u8> {
-    let mut random = TestRng(seed + 1);
-    (0..data_len).map(|_| random.next() as u8).collect()
+    let mut random = SeededRng::new(seed + 1);
+    (0..data_len).map(|_| random.next_u64() as u8).collect()
 }
 
 fn append_call(entries: Vec<Entry>, hard_state: HardState) -> StoreCall {
@@ -155,20 +156,4 @@ fn lifecycle_calls() -> Vec<StoreCall> {
         append_call(test_entries(290..=295, 7, 60), new_hard_state(7, 1, 155)),
         commit_call(new_hard_state(7, 1, 290)),
     ]
-}
-
-/// xorshift64*.
-struct TestRng(u64);
-
-impl TestRng {
-    fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 16
-    }
-
-    fn below(&mut self, limit: usize) -> usize {
-        (self.next() % limit.max(1) as u64) as usize
-    }
 }

@@ -5,7 +5,7 @@ use super::disk::{DiskOp, TestDisk, apply_op};
 use super::*;
 
 /// Returns a random call that is valid in the model's current state.
-fn random_call(model: &StoreContents, random: &mut TestRng) -> StoreCall {
+fn random_call(model: &StoreContents, random: &mut SeededRng) -> StoreCall {
     let (snapshot_meta, commit) = (model.snapshot.get_metadata().clone(), model.hard_state.commit);
     let last_index = snapshot_meta.index + model.entries.len() as u64;
     let term_of = |index: u64| match index == snapshot_meta.index {
@@ -14,7 +14,7 @@ fn random_call(model: &StoreContents, random: &mut TestRng) -> StoreCall {
     };
     let hard_state = model.hard_state.clone();
     let random_between =
-        |from: u64, to: u64, random: &mut TestRng| from + random.below((to - from + 1) as usize) as u64;
+        |from: u64, to: u64, random: &mut SeededRng| from + random.below((to - from + 1) as usize) as u64;
     match random.below(10) {
         0 => append_call(
             Vec::new(),
@@ -54,7 +54,7 @@ struct CrashSimulation {
     model: StoreContents,
     /// The lowest commit index that may be found after a crash.
     synced_commit: u64,
-    random: TestRng,
+    random: SeededRng,
     crash_count: usize,
     completed_in_flight: usize,
 }
@@ -133,7 +133,7 @@ fn random_calls_and_crashes_lose_nothing() {
         let store = RaftStore::create(disk.clone(), STORE_ID).unwrap();
         let model = read_contents(&store).unwrap();
         store.close().unwrap();
-        let random = TestRng(seed * 7_919);
+        let random = SeededRng::new(seed * 7_919);
         let mut simulation = CrashSimulation {
             image: disk.image(),
             model,

@@ -5,21 +5,13 @@ use super::super::*;
 use super::harness::*;
 use std::collections::BTreeMap;
 use tidegate_dataplane::engine::ReplicationConfig;
-
-struct ChaosRng(u64);
-
-impl ChaosRng {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % n
-    }
-}
+use tidegate_test_support::SeededRng;
 
 fn run_chaos(seed: u64) {
-    let mut rng = ChaosRng(seed);
+    let mut rng = SeededRng::new(seed);
     let nodes = 2 + rng.below(2) as usize;
     let small_rings = rng.below(2) == 0;
-    let random_config = |rng: &mut ChaosRng| NodeConfig {
+    let random_config = |rng: &mut SeededRng| NodeConfig {
         workers: 1 + rng.below(3) as u16,
         replication: if small_rings {
             ReplicationConfig {

@@ -136,8 +136,7 @@ fn udp_frame(t: Tuple, forward: bool) -> Vec<u8> {
     let mut ip_header = vec![0x45, 0, 0, 32, 0, 1, 0x40, 0, 64, 17, 0, 0];
     ip_header.extend(t.src.to_v4().unwrap());
     ip_header.extend(t.dst.to_v4().unwrap());
-    let sum: u32 = ip_header.chunks(2).map(|b| u32::from(b[0]) << 8 | u32::from(b[1])).sum();
-    let sum = !((sum & 0xffff) + (sum >> 16)) as u16;
+    let sum = tidegate_test_support::checksum::checksum(&ip_header);
     ip_header[10..12].copy_from_slice(&sum.to_be_bytes());
     let port = PortId(u8::from(!forward));
     let mut frame = [&port_mac(port).0[..], &[2, 0xc, 0, 0, 0, port.0], &[8, 0], &ip_header].concat();

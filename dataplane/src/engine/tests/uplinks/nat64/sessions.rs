@@ -82,7 +82,7 @@ fn sessions_survive_a_switchover_and_a_restart() {
     let (_, request) = site.send(Lan, frames::echo(&ping_to(EMBEDDED_REMOTE))).unwrap();
     site.switch_over_to(2);
     let lab = site.active();
-    let (saved, _) = lab.engine.shard_state.export_sessions(0, u32::MAX, |_| true, lab.now);
+    let (saved, _) = lab.engine.shard_state.replica_reader().export_sessions(0, u32::MAX, |_| true, lab.now);
     let mut restarted = site_with(NAT64);
     let lab = restarted.active();
     assert!(saved.iter().all(|record| lab.engine.shard_state.restore_session(record, lab.now)));
