@@ -1,7 +1,7 @@
 //! Decodes user-supplied files to text.
 //!
 //! The caller reads a file with [`read_with_size_limit`]. It then decodes the bytes with [`decode_utf8`] for formats that
-//! must be UTF-8, or with [`decode_export`] for lists and for exports from other products.
+//! must be UTF-8, with [`decode_export`] for exports from other products, or with [`decode_list`].
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use std::io::{self, Read};
@@ -29,6 +29,8 @@ pub enum TextError {
     },
     #[error("the file starts with the byte-order mark of {encoding}, but line {} is not valid {encoding}", location.0)]
     ContradictsMark { encoding: &'static str, location: (u32, u32) },
+    #[error("the file mixes UTF-8 with another encoding, which starts in line {}", .0.0)]
+    MixedEncodings((u32, u32)),
     /// The file contains a NUL byte at this line and column.
     #[error("the file contains a NUL byte, so it is compressed, binary, or UTF-16 without a byte-order mark")]
     NulByte((u32, u32)),
@@ -40,6 +42,7 @@ impl TextError {
         match self {
             TextError::NotUtf8 { location, .. }
             | TextError::ContradictsMark { location, .. }
+            | TextError::MixedEncodings(location)
             | TextError::NulByte(location) => *location,
             _ => (1, 1),
         }
@@ -83,27 +86,34 @@ pub fn decode_utf8(bytes: Vec<u8>) -> Result<String, TextError> {
     }
 }
 
-/// Decodes a file by its byte-order mark, or else as UTF-8 or Windows-1252. Also returns a note for the operator if the
-/// encoding was not UTF-8.
-pub fn decode_export(bytes: Vec<u8>) -> Result<(String, Option<String>), TextError> {
-    let utf8_len = Encoding::utf8_valid_up_to(&bytes);
-    let (text, encoding, is_malformed) =
-        if utf8_len == bytes.len() { UTF_8 } else { WINDOWS_1252 }.decode(&bytes);
+/// Decodes a file by its byte-order mark, or else as UTF-8 or Windows-1252.
+pub fn decode_list(bytes: &[u8]) -> Result<(String, &'static Encoding), TextError> {
+    let unmarked_encoding = if str::from_utf8(bytes).is_ok() { UTF_8 } else { WINDOWS_1252 };
+    let (text, encoding, is_malformed) = unmarked_encoding.decode(bytes);
     // Replacement characters could make two different names equal.
     if is_malformed {
         let at = text.find(char::REPLACEMENT_CHARACTER).unwrap_or_default();
         let location = line_and_column_at_offset(text.as_bytes(), at);
         return Err(TextError::ContradictsMark { encoding: encoding.name(), location });
     }
-    let note = if encoding == WINDOWS_1252 {
-        let (line, column) = line_and_column_at_offset(&bytes, utf8_len);
-        Some(format!(
-            "the file was read as Windows-1252, because line {line}, column {column} is not valid UTF-8"
-        ))
-    } else {
-        (encoding != UTF_8).then(|| "the file was read as UTF-16".to_owned())
-    };
-    Ok((require_text(&text)?, note))
+    Ok((require_text(&text)?, encoding))
+}
+
+/// Like [`decode_list`], for a file whose names need not be ASCII. Also returns a note for the operator if the encoding was
+/// not UTF-8.
+pub fn decode_export(bytes: Vec<u8>) -> Result<(String, Option<String>), TextError> {
+    let (text, encoding) = decode_list(&bytes)?;
+    if encoding != WINDOWS_1252 {
+        return Ok((text, (encoding != UTF_8).then(|| "the file was read as UTF-16".to_owned())));
+    }
+    let (line, column) = line_and_column_at_offset(&bytes, Encoding::utf8_valid_up_to(&bytes));
+    // In Windows-1252, the UTF-8 form of `à` ends with a no-break space, which would cut a name short.
+    if bytes.utf8_chunks().any(|chunk| !chunk.valid().is_ascii()) {
+        return Err(TextError::MixedEncodings((line, column)));
+    }
+    let note =
+        format!("the file was read as Windows-1252, because line {line}, column {column} is not valid UTF-8");
+    Ok((text, Some(note)))
 }
 
 /// Rejects NUL bytes. If the text contains no LF, converts classic Mac OS line endings (CR) to LF.
@@ -198,6 +208,12 @@ mod tests {
         let decoded: std::collections::BTreeSet<String> =
             (0x80..=0xff).map(|byte| decode_export(vec![b'a', byte]).unwrap().0).collect();
         assert_eq!(decoded.len(), 128);
+        let mixed = ["Città Città-2\n".as_bytes(), b"# f\xfcr"].concat();
+        assert!(decode_list(&mixed).is_ok());
+        assert_eq!(
+            describe(&decode_export(mixed).unwrap_err()),
+            "2:4 the file mixes UTF-8 with another encoding, which starts in line 2 | save it as UTF-8"
+        );
         for (bytes, encoding) in
             [(&b"\xef\xbb\xbfa\nb\xfc"[..], "UTF-8"), (b"\xff\xfea\0\n\0b\0\0\xd8", "UTF-16LE")]
         {

@@ -305,7 +305,7 @@ mod tests {
         let file = tidegate_policy::check(text, "p").parsed_policy.unwrap();
         let policy = crate::policy::compile_with_empty_name_registry(&file).unwrap();
         let mut detector = EdgeDetector::default();
-        times.into_iter().flat_map(|now| detector.advance(&policy, &file, now)).map(Into::into).collect()
+        times.into_iter().flat_map(|now| detector.advance(&policy, &file, now)).collect()
     }
 
     fn keys_at<const N: usize>(times: [i64; N]) -> Vec<Option<String>> {

@@ -181,6 +181,6 @@ mod tests {
         stats.record_stall(at_ms(2_000), at_ms(1_100));
         stats.flow_mut(0).record_data_arrival(at_ms(2_060));
         let lines = watcher.poll_events(&stats, at_ms(2_060));
-        assert_eq!(lines[0], "recovered after 1.2 s: a (this host itself stalled for 1.1 s)");
+        assert_eq!(lines[0], "recovered after 1.20 s: a (this host itself stalled for 1.10 s)");
     }
 }

@@ -215,6 +215,8 @@ struct EngineUnderTest {
     relearned_baseline: u64,
     /// The segments that the model has relearned from, in the engine and in the fast path.
     relearned_by_path: [u64; 2],
+    /// The sender and the sequence number of each segment with data that the engine has forwarded.
+    engine_segments: Vec<(bool, u32)>,
 }
 
 impl EngineUnderTest {
@@ -247,6 +249,7 @@ impl EngineUnderTest {
             ignored_baseline: 0,
             relearned_baseline: 0,
             relearned_by_path: [0; 2],
+            engine_segments: Vec::new(),
         }
     }
 
@@ -269,6 +272,7 @@ impl EngineUnderTest {
         self.engine.set_policy(policy.clone());
         let counters = self.engine.shard_state.counters();
         self.relearned_by_path = [0; 2];
+        self.engine_segments.clear();
         self.ended_baseline = counters.sessions_ended_by_reason;
         (self.ignored_baseline, self.relearned_baseline) =
             (counters.tcp_ignored_segments, counters.tcp_window_bounds_relearned);
@@ -296,6 +300,9 @@ impl EngineUnderTest {
         let actual =
             if used_fastpath { SegmentVerdict::Forwarded } else { self.process_frame(port, bytes, now) };
         assert_eq!(actual, expected, "model: the verdicts differ");
+        if !used_fastpath && actual == SegmentVerdict::Forwarded && segment.payload_len > 0 {
+            self.engine_segments.push((segment.from_client, segment.seq));
+        }
         self.has_unpolled_traffic = used_fastpath;
         self.relearned_by_path[usize::from(used_fastpath)] =
             model.relearned - self.relearned_by_path[usize::from(!used_fastpath)];
@@ -323,7 +330,11 @@ impl EngineUnderTest {
         let damaged_segment: Vec<u8> = bytes[TCP_OFFSET..].to_vec();
         if fastpath.forward(port, &mut bytes) {
             assert_eq!(bytes[TCP_OFFSET..], damaged_segment, "model: the damage was hidden");
-            assert!(model.is_harmless_if_damaged(segment), "model: a harmful segment passed");
+            let lacks_engine_segment = self.engine_segments.contains(&(!segment.from_client, segment.ack));
+            assert!(
+                model.is_harmless_if_damaged(segment, lacks_engine_segment),
+                "model: a harmful segment passed"
+            );
             let relearned: u64 = model.relearned;
             assert_eq!(model.process_segment(segment, now), SegmentVerdict::Forwarded);
             self.relearned_by_path[1] += model.relearned - relearned;

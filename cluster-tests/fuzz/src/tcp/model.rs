@@ -423,14 +423,15 @@ impl TcpModel {
     }
 
     /// Returns true if an honest host could have sent `segment` as its next one, whatever it has received so far.
-    pub fn is_harmless_if_damaged(&self, segment: &ModelSegment) -> bool {
+    /// `lacks_engine_segment` is true if it acknowledges everything before a segment that only the engine has seen.
+    pub fn is_harmless_if_damaged(&self, segment: &ModelSegment, lacks_engine_segment: bool) -> bool {
         let Some(before) = self.session.filter(|it| it.state() == "established") else { return false };
         let dir = usize::from(before.is_client_initiated != segment.from_client);
         let (own, other, mut after) = (before.directions[dir], before.directions[1 - dir], before);
         after.update_ack_and_window(dir, segment, false);
         segment.flags & (SYN | FIN | RST) == 0
             && segment.seq == own.snd_nxt
-            && [own.max_ack, Some(other.snd_nxt)].contains(&Some(segment.ack))
+            && (lacks_engine_segment || [own.max_ack, Some(other.snd_nxt)].contains(&Some(segment.ack)))
             && after.directions[dir].max_window == own.max_window
     }
 

@@ -47,7 +47,7 @@ fn read_text(file: &Path) -> Result<String, CommandFailure> {
             text::read_with_size_limit(opened, FILE_BYTES_MAX)
         }
     };
-    bytes.and_then(text::decode_export).map(|(text, _)| text).map_err(|e| {
+    bytes.and_then(|bytes| text::decode_list(&bytes)).map(|(text, _)| text).map_err(|e| {
         let help = e.help().map(|help| format!("\n  help: {help}")).unwrap_or_default();
         CommandFailure::usage_error(format!("{name}: {e}; nothing was changed{help}"))
     })

@@ -211,7 +211,7 @@ mod tests {
         let text = format_report(&report, OutputFormat::Table, 10);
         let rows: Vec<_> = text.lines().skip(3).filter_map(|line| line.split_whitespace().next()).collect();
         assert_eq!(rows, ["standing", "f29", "f28", "f27", "f26", "f25", "and"], "{text}");
-        assert!(text.lines().count() <= 10 && text.contains("maximum 1.5s"), "{text}");
+        assert!(text.lines().count() <= 10 && text.contains("maximum 1.50 s"), "{text}");
         let wide = format_report(&report, OutputFormat::Wide, 10);
         assert!(wide.contains("f0 ") && wide.contains("REORDERED"), "{wide}");
     }

@@ -194,7 +194,11 @@ fn check_seed(seed: u64, seen: &mut BTreeMap<&str, u64>) {
             };
             *seen.entry(kind).or_default() += 1;
             // A node that cannot repeat the flow still finds each denial, unless prefix translation causes it.
+            let has_prefix_nat = |back: usize| history[history.len() - back].contains(&PREFIX_NAT);
+            let becomes_translated =
+                from == ProviderA && !sent.dst.is_v4() && has_prefix_nat(1) && !has_prefix_nat(2);
             if outcome.is_err()
+                && !becomes_translated
                 && (started.real.dst.is_v4() || kind != "dropped")
                 && sent.dst == started.tuple.dst
             {
