@@ -12,5 +12,5 @@ pub fn fold_checksum(sum: u32) -> u16 {
 
 /// Returns the checksum field for `bytes`, which is 0 if they already contain a correct one.
 pub fn checksum(bytes: &[u8]) -> u16 {
-    u16::from_be_bytes(internet_checksum::checksum(bytes))
+    u16::from_be(etherparse::checksum::Sum16BitWords::new().add_slice(bytes).ones_complement())
 }
