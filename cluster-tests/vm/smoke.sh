@@ -68,10 +68,11 @@ start_pair "" enable_gro_and_nat64
 for n in 1 2; do expect "fw-$n uses the mode $mode" has_mode $n; done
 [ $hook/$mode != xdp/tc ] || expect "status gives the reason" eval 'at 1 status | grep -o "TC mode because.*bpf_jit_harden"'
 transfer_port=5202 start_transfer fd00:1::10 10.0.2.254 fd64::
-nat64_transfer=$transfer servers+=" $transfer"
+nat64_transfer=$transfer
 start_transfer 10.0.1.11 10.0.2.254
 fail_over
 expect "the transfer through NAT64 survives" nat64_transfer_continues
+kill "$nat64_transfer"
 [ $fast_path = off ] || expect "the transfer uses the fast path" soon uses_fast_path "$survivor"
 if [ $mode = tc ] || has_kernel_function bpf_xdp_metadata_rx_vlan_tag; then
   expect "tagged frames without a port are dropped" drops_tagged_frames "$survivor"
