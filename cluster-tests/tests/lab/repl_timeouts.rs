@@ -73,17 +73,17 @@ fn idle_sessions_expire_everywhere_on_time() {
     assert_eq!(lab.count_answered_flows(lab.server_v4(port), 20_000..20_100), 100);
     let refresh_end = now();
     let timeout = Duration::from_secs(LONG_TIMEOUT_S.into());
-    let mut last_seen_at = None;
+    let mut was_seen = [false; 3];
     loop {
-        let queried_at = now();
-        let remaining: Vec<_> =
-            [1, 2, 3].map(|node| lab.member(node).sessions(&filter).unwrap().len()).into();
-        // A listing reflects some moment after its request, so check only fast listings that finish before
-        // the timeout.
-        if queried_at.elapsed() < Duration::from_secs(1) && refresh_start.elapsed() < timeout {
-            assert_eq!(remaining, [100; 3], "before their timeout");
-            last_seen_at = Some(queried_at);
-        }
+        let remaining = [1, 2, 3].map(|node| {
+            let count = lab.member(node).sessions(&filter).unwrap().len();
+            // A listing reflects some moment before its end, however long it took.
+            if refresh_start.elapsed() < timeout {
+                assert_eq!(count, 100, "node{node}, before their timeout");
+                was_seen[node as usize - 1] = true;
+            }
+            count
+        });
         if remaining == [0; 3] {
             break;
         }
@@ -95,6 +95,6 @@ fn idle_sessions_expire_everywhere_on_time() {
         );
         sleep(Duration::from_millis(100));
     }
-    assert!(last_seen_at.is_some(), "the test was too slow to look in time");
+    assert_eq!(was_seen, [true; 3], "the test was too slow to look in time");
     wait_sessions_verified(lab.member(1));
 }
