@@ -18,6 +18,7 @@ pub mod ecmp;
 mod error;
 pub mod harness;
 pub mod lab;
+pub mod manual;
 pub mod policies;
 pub mod simulate;
 pub mod sys;

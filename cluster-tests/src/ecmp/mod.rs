@@ -16,7 +16,8 @@ use std::net::Ipv4Addr;
 
 use crate::LabError;
 use crate::lab::{DEFAULT_POLICY, Lab, LabMember, LabSpec, set_kernel_forwarding};
-use crate::sys::deadline::{Deadline, check_failed};
+use crate::manual::code_block;
+use crate::sys::deadline::Deadline;
 use crate::sys::{Netns, StopFlag};
 use routing_daemon::RoutingDaemon;
 
@@ -52,12 +53,6 @@ to = "outside"
 destination = "198.51.100.2"
 address = "public"
 "#;
-
-/// Returns a code block that follows `heading` in a page of the manual.
-fn code_block(page: &'static str, heading: &str, index: usize) -> Result<&'static str, LabError> {
-    let find = || Some(page.split_once(heading)?.1.split("```").nth(2 * index + 1)?.split_once('\n')?.1);
-    find().ok_or_else(|| check_failed(format!("the manual has no code block {index} after `{heading}`")))
-}
 
 /// Prepares the specification of a lab for [`BgpSite::start`].
 pub fn adapt_spec(spec: &mut LabSpec) -> Result<(), LabError> {

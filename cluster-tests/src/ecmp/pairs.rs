@@ -1,9 +1,10 @@
 //! The manual's design with two pairs: four nodes between two BIRD routers, which select the pair by prefix.
 
 use super::routing_daemon::RoutingDaemon;
-use super::{FIXED_PARK_TIME, Suite, add_host, code_block, start_node_routing, with_lab_addresses};
+use super::{FIXED_PARK_TIME, Suite, add_host, start_node_routing, with_lab_addresses};
 use crate::LabError;
 use crate::lab::Lab;
+use crate::manual::code_block;
 use crate::sys::deadline::Deadline;
 use crate::sys::{Netns, StopFlag};
 

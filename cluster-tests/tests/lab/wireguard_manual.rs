@@ -17,8 +17,7 @@ const PUBLIC_PREFIX: &str = "2001:db8:1:98::/64";
 
 /// Returns the code block with the given index after `heading`.
 fn code_block(heading: &str, index: usize) -> &'static str {
-    let block: &str = MANUAL_PAGE.split_once(heading).unwrap().1.split("```").nth(2 * index + 1).unwrap();
-    block.split_once('\n').unwrap().1
+    tidegate_lab::manual::code_block(MANUAL_PAGE, heading, index).unwrap()
 }
 
 /// Runs an `add-peer` command line of the manual, and starts a peer in `netns` with the file that it prints.
