@@ -170,11 +170,8 @@ mod tests {
         {
             assert_eq!(error_for(&with_bom), "1:1 the file is UTF-16 | save it as UTF-8");
         }
-        for without_bom in
-            [encode_utf16("[tcp]\n", u16::to_le_bytes), encode_utf16("[tcp]\n", u16::to_be_bytes)]
-        {
-            assert!(error_for(&without_bom).ends_with(NUL_ERROR));
-        }
+        assert_eq!(error_for(&encode_utf16("[tcp]\n", u16::to_le_bytes)), format!("1:2 {NUL_ERROR}"));
+        assert_eq!(error_for(&encode_utf16("[tcp]\n", u16::to_be_bytes)), format!("1:1 {NUL_ERROR}"));
         let expected = "2:4 byte 0xfc is not valid UTF-8; the file may be in Windows-1252, where this byte \
                      means `ü` | save it as UTF-8";
         assert_eq!(error_for(b"\xef\xbb\xbfx\n\xc3\xa4 f\xfcr"), expected);
@@ -187,14 +184,13 @@ mod tests {
     fn exports_decode_from_original_encoding() {
         let read = |bytes: Vec<u8>| decode_export(bytes).unwrap();
         let text = "set port 443\nBüro €";
-        for encode_unit in [u16::to_le_bytes, u16::to_be_bytes] {
+        for (encode_unit, nul_column) in [u16::to_le_bytes, u16::to_be_bytes].into_iter().zip([2, 1]) {
             assert_eq!(
                 read(encode_utf16(&format!("\u{feff}{text}"), encode_unit)),
                 (text.into(), Some("the file was read as UTF-16".into()))
             );
-            assert!(
-                describe(&decode_export(encode_utf16(text, encode_unit)).unwrap_err()).ends_with(NUL_ERROR)
-            );
+            let error = decode_export(encode_utf16(text, encode_unit)).unwrap_err();
+            assert_eq!(describe(&error), format!("1:{nul_column} {NUL_ERROR}"));
         }
         assert_eq!(read(text.into()), (text.into(), None));
         assert_eq!(read(format!("\u{feff}{text}").into()), (text.into(), None));
