@@ -128,25 +128,24 @@ impl VirtualAddressState {
         port: PortId,
         now: Now,
     ) -> Option<Addr> {
-        // A packet from the Internet reaches a group's private address only through a router that translates it.
-        // That router expects the same address, and not the public one of another uplink.
-        if key.dst.is_public()
-            && !addressed.is_public()
-            && self.nearest_address(port, addressed, false, now) == Some(addressed)
-        {
+        // A packet from the Internet reaches a private address only through a router that translates it. That router
+        // expects a private source, and not the public address of another uplink.
+        let is_behind_nat: bool = key.dst.is_public() && !addressed.is_public();
+        if is_behind_nat && self.nearest_address(port, addressed, false, now) == Some(addressed) {
             return Some(addressed);
         }
+        let prefers_public: bool = key.dst.is_public() && !is_behind_nat;
         let hop: Option<&NextHop> = routes.reply_hop(key, key.src, |candidate| candidate.id == port);
         let next_hop: Addr = hop.and_then(|hop| hop.gateway).unwrap_or(key.dst);
         let own: Option<Addr> = routes.interface_address_towards(key, port, next_hop);
         // A link-local gateway does not show which subnet is valid beyond the link, but the destination does.
         let is_subnet_known: bool = hop.is_some() && !next_hop.is_ipv6_link_local();
         let target: Addr = if is_subnet_known { next_hop } else { key.dst };
-        let Some(shared) = self.nearest_address(port, target, key.dst.is_public(), now) else { return own };
+        let Some(shared) = self.nearest_address(port, target, prefers_public, now) else { return own };
         let is_on_link = |address: Addr| routes.shares_subnet(port, address, address);
         let is_own_valid: bool = own.is_some_and(|own| match (own.is_public(), shared.is_public()) {
-            (true, false) => key.dst.is_public() || is_on_link(own),
-            (false, true) if key.dst.is_public() => false,
+            (true, false) => prefers_public || is_on_link(own),
+            (false, true) if prefers_public => false,
             _ => is_on_link(if is_subnet_known { next_hop } else { own }),
         });
         if is_own_valid { own } else { Some(shared) }

@@ -9,14 +9,14 @@ fn error_source(own: &str, group: &[&str], gateway: &str, remote: &str) -> Addr 
     error_source_for(None, own, group, gateway, remote)
 }
 
-/// The same for a packet to `addressed`, which is an inside host by default.
+/// The same for a packet to `addressed`, which is an inside host with a public address by default.
 fn error_source_for(addressed: Option<&str>, own: &str, group: &[&str], gateway: &str, remote: &str) -> Addr {
     let mut lab = VirtualAddressLab::new().lab;
     let addresses = group.iter().map(|address| virtual_address(OUT, address)).collect();
     let addresses = VirtualAddresses { addresses, ..default_addresses() };
     lab.engine.forwarder.set_virtual_addresses(&mut lab.engine.shard_state, Arc::new(addresses));
     let [default, host] =
-        if ip(gateway).is_v4() { ["0.0.0.0/0", "10.2.0.7"] } else { ["::/0", "2001:db8:2::7"] };
+        if ip(gateway).is_v4() { ["0.0.0.0/0", "192.0.2.7"] } else { ["::/0", "2001:db8:2::7"] };
     let source = own.split('/').next().map(ip);
     let outside = lab.engine.shard_state.routes.port(OUT).unwrap().clone();
     let mut routes = SnapshotBuilder::new(9);
@@ -92,8 +92,11 @@ fn errors_to_private_hosts_keep_private_address() {
 
 /// Fails if a provider's NAT router gets an error from the public address of another uplink, which it would drop.
 #[test]
-fn errors_behind_a_nat_router_keep_the_address_that_it_used() {
-    let source =
-        error_source_for(Some("10.1.0.254"), "203.0.113.1", &["10.1.0.254"], "10.1.0.9", "198.51.100.7");
-    assert_eq!(source, ip("10.1.0.254"));
+fn errors_behind_a_nat_router_come_from_its_network() {
+    // The router translates to the group's address, or has a route to the inside host.
+    for addressed in ["10.1.0.254", "10.2.0.7"] {
+        let source =
+            error_source_for(Some(addressed), "203.0.113.1", &["10.1.0.254"], "10.1.0.9", "198.51.100.7");
+        assert_eq!(source, ip("10.1.0.254"), "{addressed}");
+    }
 }
