@@ -59,7 +59,8 @@ pub(in crate::engine) fn apply_prefix_translation<F: Frame>(
         _ => None,
     };
     let public_src = to_public(tuple.src);
-    if ctx.is_prefix_translated || public_src.is_some() {
+    // An inside router can send an error about a translated host from an address outside the prefix.
+    if ctx.is_prefix_translated || public_src.is_some() || quoted_packet_addresses.is_some() {
         let prefixes = PrefixRewrite {
             src_dst_addresses: [public_src.unwrap_or(tuple.src), tuple.dst],
             quoted_packet_addresses,

@@ -9,6 +9,7 @@ use super::resets::segment;
 use super::*;
 use crate::addr::Tuple;
 use crate::packet::L4;
+use crate::packet::build::{self, IcmpErrorKind};
 
 const OTHER_CLIENT: &str = "10.1.0.9";
 
@@ -336,6 +337,16 @@ fn ipv6_prefix_is_translated_both_ways() {
     let (verdict, reply) = lab.process(IN, reply_segment(SYN | ACK, (5000, 1001), 0));
     assert_eq!((verdict, tuple_of(&reply).dst), (Verdict::Transmit(OUT), ip("fd01::2")));
     assert_eq!(lab.only_session().state, State::SynReceived);
+    // An error quotes the public address, even if the router that sends it is outside the prefix.
+    for router in ["fd01::9", "2001:db8:9::1"] {
+        let (mut error, kind) = (vec![0; 1500], IcmpErrorKind::FragmentationNeeded { mtu: 1300 });
+        let (packet, own_mac) = (parse_output(&reply), port_mac(OUT));
+        let len = build::icmp_error(&mut error, &reply, &packet, kind, CLIENT_MAC, own_mac, ip(router));
+        error.truncate(len.unwrap());
+        let (verdict, error) = lab.process(OUT, error);
+        let L4::IcmpError(error) = parse_output(&error).l4_info else { panic!("no error from {router}") };
+        assert_eq!((verdict, error.quoted_tuple), (Verdict::Transmit(IN), translated.reversed()), "{router}");
+    }
     // After the session expires, each endpoint gets a RST with the addresses that it knows.
     lab.wait_ms(30_000);
     lab.process(IN, reply_segment(ACK, (5001, 1001), 10));
