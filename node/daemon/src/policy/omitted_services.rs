@@ -1,10 +1,11 @@
 //! Decides what it means that a zone has no `services`.
 //!
 //! Releases before 0.11.0 left such a zone open. It stays open in a *legacy* policy, so that an upgrade locks
-//! nobody out. In every other policy, its list is empty. A policy is a legacy policy if:
+//! nobody out. In every other policy, its list is empty. A VPN zone without a port needs no list: tunnels then reach
+//! nothing on the node, and their peers can still ping the virtual addresses. A policy is a legacy policy if:
 //!
 //! 1. the node had it at its first start after the upgrade, or
-//! 2. it omits a required key, and comes from a cluster, or the node has never loaded a complete policy.
+//! 2. it omits a required key, and comes from a cluster, or the node has not yet moved to a complete policy.
 //!
 //! A policy that differs from an earlier one only in its WireGuard peers is of the same kind as that one,
 //! although a peer decides whether its zone requires the key.
@@ -36,7 +37,7 @@ pub(crate) enum PolicyOrigin {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
-    /// True once the node has activated a policy that has all required keys.
+    /// True if the node has activated a policy that has all required keys, and has not returned to a legacy file.
     has_loaded_complete_policy: bool,
     legacy_texts: Vec<String>,
     peerless_policies: Vec<PeerlessPolicy>,
@@ -102,8 +103,8 @@ impl OmittedServices {
         self.save();
     }
 
-    /// Gives each zone without `services` an empty list, unless `file` is a legacy policy. `sha256` is the hash
-    /// of the text as it is stored.
+    /// Gives each zone that lacks and needs `services` an empty list, unless `file` is a legacy policy. `sha256` is
+    /// the hash of the text as it is stored.
     pub(super) fn resolve(
         &self,
         file: &mut PolicyFile,
@@ -118,8 +119,8 @@ impl OmittedServices {
         let (is_complete, sha256): (bool, String) = (incomplete_zones.is_empty(), to_hex(sha256));
         let affects_port: bool = zones_without_services(file).any(|zone| self.port_zones.contains(zone));
         let predates_upgrade: bool = self.is_upgrading || self.record.legacy_texts.contains(&sha256);
-        // Hashing parses the text again. Without a port, the kind of a policy only decides whether virtual
-        // addresses answer pings from the tunnels, so a site that has no legacy policy skips the work.
+        // Hashing parses the text again. Without a port, the kind of a policy affects no traffic, so a site that has
+        // no legacy policy skips the work.
         let needs_hash: bool =
             affects_port || predates_upgrade || self.record.peerless_policies.iter().any(|it| it.is_legacy);
         let peerless_sha256: Option<String> = needs_hash.then(|| hash_without_peers(&file.text)).flatten();
@@ -130,7 +131,8 @@ impl OmittedServices {
         let is_legacy: bool =
             predates_upgrade || relative.map_or(!is_complete && may_be_incomplete, |it| it.is_legacy);
         if !is_legacy {
-            for zone in &mut file.zones {
+            let needs_list = |zone: &str| incomplete_zones.contains(zone) || self.port_zones.contains(zone);
+            for zone in file.zones.iter_mut().filter(|zone| needs_list(&zone.name)) {
                 zone.permitted_host_services.get_or_insert_default();
             }
         }
@@ -145,7 +147,10 @@ impl OmittedServices {
     /// Records the resolution of a policy that becomes active.
     pub(super) fn remember(&mut self, resolution: &Resolution) {
         let before: Record = self.record.clone();
-        self.record.has_loaded_complete_policy |= resolution.is_complete;
+        // The rollback of a trial returns to a legacy policy, whose file the operator may edit as before.
+        if resolution.is_complete || resolution.legacy_file_sha256.is_some() {
+            self.record.has_loaded_complete_policy = resolution.is_complete;
+        }
         if let Some(sha256) = &resolution.legacy_file_sha256 {
             self.record.add_legacy_text(sha256.clone());
         }

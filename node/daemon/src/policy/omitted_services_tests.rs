@@ -111,6 +111,17 @@ fn new_node_stays_closed() {
     }
 }
 
+/// Fails if a router that monitors its tunnel can no longer ping the gateway.
+#[test]
+fn vpn_zone_without_port_may_ping_virtual_addresses() {
+    let active = Site::new().start(&with_peer(), true).1;
+    let answers_ping = |name: &str| {
+        let zone = active.policy.zones().iter().find(|zone| &*zone.name == name).unwrap();
+        active.policy.answers_ping(zone.id, "10.98.0.2".parse::<std::net::IpAddr>().unwrap().into())
+    };
+    assert_eq!(["tunnel", "inside", "outside"].map(answers_ping), [true, false, false]);
+}
+
 /// Fails if a first start accepts the missing key, or if a refused start or `node check` leaves state behind.
 #[test]
 fn first_start_refuses_missing_key() {
@@ -124,7 +135,7 @@ fn first_start_refuses_missing_key() {
 }
 
 /// Fails if a reload accepts the missing key, if the lockout check sees an unresolved policy, or if the
-/// commit-confirm rollback closes the zone.
+/// commit-confirm rollback closes the zone, at once or after an edit of the old file.
 #[test]
 fn reload_is_strict_and_rollback_reopens() {
     let site = Site::new();
@@ -137,6 +148,7 @@ fn reload_is_strict_and_rollback_reopens() {
     });
     assert_eq!(inside(&reloaded.unwrap()), Inside::Closed);
     assert_eq!(inside(&store.reactivate(&legacy).unwrap()), Inside::Open);
+    assert_eq!(inside(&site.start(&WITHOUT_PEERS.replace("10.0.2.1", "10.0.2.3"), false).1), Inside::Open);
 }
 
 /// Fails if a new peer or a rollback closes a zone of an upgraded cluster, or if a later revision counts as stored
