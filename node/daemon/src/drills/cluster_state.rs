@@ -63,7 +63,8 @@ impl ClusterSnapshot {
     }
 
     /// Returns the cluster's health problems. An empty list means that it is healthy. A limit that refuses
-    /// some host's flows is not a problem, or any host could prevent a drill or make it fail.
+    /// some host's flows is not a problem, or any host could prevent a drill or make it fail. Neither is a key that an
+    /// upgraded site has yet to set.
     pub(crate) fn health_problems(&self) -> Vec<String> {
         let mut problems: Vec<String> = self
             .unreachable_members_with_reasons
@@ -73,12 +74,18 @@ impl ClusterSnapshot {
         for member in &self.members {
             let is_limit_episode =
                 |reason: &str| member.status.limit_episodes.iter().any(|episode| episode.message == reason);
+            let is_unset_key = |reason: &str| {
+                let mut conditions = member.status.conditions.iter();
+                conditions.any(|it| {
+                    it.message == reason && matches!(&*it.code, "services_missing" | "accept_ra_unset")
+                })
+            };
             problems.extend(
                 member
                     .status
                     .degraded_reasons
                     .iter()
-                    .filter(|reason| !is_limit_episode(reason))
+                    .filter(|reason| !is_limit_episode(reason) && !is_unset_key(reason))
                     .map(|reason| format!("{}: {reason}", member.status.node)),
             );
             if member.status.sync.as_ref().is_some_and(|sync| !sync.in_sync) {
@@ -115,6 +122,7 @@ pub(super) mod tests {
     use super::*;
     use tidegate_api as api;
     use tidegate_config::DRILL_ACTIONS;
+    use tidegate_health::condition::Condition;
 
     fn node_state(name: &str, role: &str, active_groups: &[u8]) -> DrillNodeState {
         let sync = api::SyncStatus { in_sync: true, failure_detection_ms: 100, ..api::SyncStatus::default() };
@@ -208,6 +216,22 @@ pub(super) mod tests {
             .limit_episodes
             .push(api::LimitEpisode { message: "refusing new flows".into(), ..Default::default() });
         assert_eq!(snapshot.health_problems(), ["a: port x is down"]);
+    }
+
+    #[test]
+    fn unset_key_does_not_prevent_drill() {
+        let mut snapshot = healthy_cluster();
+        let status = &mut snapshot.members[0].status;
+        for condition in [
+            Condition::ServicesMissing("no key".into()),
+            Condition::AcceptRaUnset { port: "x".into() },
+            Condition::ServicesNotEnforced("nft fails".into()),
+        ] {
+            let info = api::ConditionInfo::from(condition.describe());
+            status.degraded_reasons.push(info.message.clone());
+            status.conditions.push(info);
+        }
+        assert_eq!(snapshot.health_problems(), ["a: nft fails"]);
     }
 
     #[test]
