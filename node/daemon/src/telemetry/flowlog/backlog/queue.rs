@@ -78,14 +78,38 @@ impl<T> NextRecord<T> {
     }
 }
 
+/// Counts the records that are offered to a lane.
+#[derive(Clone, Copy, Default)]
+struct Arrivals {
+    second: u64,
+    in_this_second: usize,
+    in_previous_second: usize,
+}
+
+impl Arrivals {
+    /// Counts a record, and returns the higher count of this second and the previous one.
+    fn add(&mut self, now: Now) -> usize {
+        let second: u64 = now.0 / 1_000;
+        if second > self.second {
+            let in_previous_second = if second == self.second + 1 { self.in_this_second } else { 0 };
+            *self = Arrivals { second, in_this_second: 0, in_previous_second };
+        }
+        self.in_this_second += 1;
+        self.in_this_second.max(self.in_previous_second)
+    }
+}
+
 pub(crate) struct DestinationQueue {
     pub(super) subscription: Subscription,
     /// Indexed by [`RecordPriority`].
     lanes: [VecDeque<Arc<QueuedRecord>>; 4],
     /// The number of records that the memory of all queues could hold.
     capacity: usize,
-    /// The limit of each lane of denials. Anyone can cause denials, so a flood of them is discarded and not delayed.
+    /// The limit of a lane of denials in a flood. Anyone can cause denials, so a flood of them is discarded and not
+    /// delayed.
     denial_lane_capacity: usize,
+    /// Indexed by [`RecordPriority`].
+    arrivals: [Arrivals; 4],
     rate_per_s: u32,
     credit: u64,
     credited_at: Now,
@@ -108,6 +132,7 @@ impl DestinationQueue {
             lanes: Default::default(),
             capacity,
             denial_lane_capacity: (rate_per_s as usize).min(capacity / 8),
+            arrivals: Default::default(),
             rate_per_s,
             credit: CREDIT_PER_RECORD,
             credited_at: Now(0),
@@ -154,7 +179,7 @@ impl DestinationQueue {
         now: Now,
         record: impl FnOnce() -> Arc<QueuedRecord>,
     ) {
-        if priority.is_denial() && self.lanes[priority as usize].len() >= self.denial_lane_capacity {
+        if priority.is_denial() && !self.admit_denial(priority, now) {
             return self.count_discarded(1, false, now);
         }
         if self.len() == 0 {
@@ -162,6 +187,14 @@ impl DestinationQueue {
             self.attended_at = now;
         }
         self.lanes[priority as usize].push_back(record());
+    }
+
+    /// Denials that arrive within the rate are no flood, so more of them may wait while the other records have room.
+    fn admit_denial(&mut self, priority: RecordPriority, now: Now) -> bool {
+        let is_flood: bool = self.arrivals[priority as usize].add(now) > self.denial_lane_capacity;
+        let may_wait: bool = !is_flood && self.len() < self.capacity * 3 / 4;
+        self.lanes[priority as usize].len()
+            < if may_wait { self.capacity / 8 } else { self.denial_lane_capacity }
     }
 
     pub(super) fn pop(&mut self, now: Now) -> NextRecord<Arc<QueuedRecord>> {

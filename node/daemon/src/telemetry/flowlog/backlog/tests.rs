@@ -106,6 +106,17 @@ fn denials_outlast_an_outage_but_not_an_overload() {
     assert_eq!(backlog.queues[0].discarded_records(), 500);
 }
 
+/// Fails if denials within the rate are discarded while a backlog of starts or ends is sent.
+#[test]
+fn denials_within_the_rate_wait_for_a_backlog() {
+    for (earlier, denials_per_100_ms) in [(Normal, 10), (Closing, 70)] {
+        let mut backlog = backlog(1);
+        push(&mut backlog, earlier, 10_000, 0);
+        run(&mut backlog, 0..60, &[(Normal, 20), (Denial, denials_per_100_ms)]);
+        assert_eq!(backlog.queues[0].discarded_records(), 0, "{earlier:?}");
+    }
+}
+
 #[test]
 fn closings_yield_first_and_raise_a_note_that_passes() {
     let mut backlog = backlog(1);
