@@ -13,6 +13,8 @@ const CLOCK_TOLERANCE_MS: i64 = 60_000;
 pub const WRONG_CLOCK_MS: i64 = 5_000;
 /// A clock that is this near to the agreed time still shows it.
 const NEAR_CLOCK_MS: i64 = 2_000;
+/// How far a single peer can take a node ahead of its own clock. The mean of two clocks is at most this far from each.
+const LEAD_MAX_MS: i64 = CLOCK_TOLERANCE_MS / 2;
 /// The longest round trip of a usable reading.
 pub const READING_TIMEOUT_MS: i64 = 800;
 const READING_ERROR_MAX_MS: i64 = READING_TIMEOUT_MS / 2;
@@ -135,8 +137,9 @@ impl AgreedTime {
             is_injected(InjectedBug::TwoClocksAveraged) && middle.is_some_and(|it| !it.conflict());
         if let Some(known) = self.best_known_time(local, others).filter(|_| !is_averaged) {
             let unix_ms = middle.map_or(known.unix_ms, |it| it.adjust(known.unix_ms));
-            return self
-                .adopt(local, KnownTime { unix_ms, is_verified: known.is_verified || has_compared_three });
+            let is_verified = known.is_verified || has_compared_three;
+            let unix_ms = if is_verified { unix_ms } else { self.limit_lead(local, unix_ms) };
+            return self.adopt(local, KnownTime { unix_ms, is_verified });
         }
         if let Some(middle) = middle.filter(|it| !it.conflict()) {
             let unix_ms = middle.low.midpoint(middle.high);
@@ -208,6 +211,14 @@ impl AgreedTime {
             .map(discount)
             .chain([own])
             .max()
+    }
+
+    /// Keeps a peer whose clock runs fast from taking the time ever further, because its time since boot gains too. A
+    /// time that is already further ahead stays, because then this node's clock has been set back.
+    fn limit_lead(self, local: LocalClocks, unix_ms: i64) -> i64 {
+        let limit_ms = local.unix_ms + LEAD_MAX_MS;
+        let applies = self.known_time(local).is_some_and(|own| own.unix_ms < limit_ms + READING_ERROR_MAX_MS);
+        if applies { unix_ms.min(limit_ms) } else { unix_ms }
     }
 
     fn adopt(self, local: LocalClocks, time: KnownTime) -> AgreedTime {
@@ -483,6 +494,20 @@ mod tests {
             assert_eq!(run_pair([agreed(rate, true); 2], 0, |round| [0, (round + 1) * rate]), [0; 2]);
         }
         assert_eq!(run_pair([agreed(0, true); 2], READING_ERROR_MAX_MS, |_| [-1_000, 3_000]), [0; 2]);
+    }
+
+    /// A fast crystal also advances the time since boot. Fails if it takes the other node's time along without limit.
+    #[test]
+    fn fast_peer_moves_the_time_by_half_a_minute_at_most() {
+        let mut pair = [agreed(0, false); 2];
+        for round in 0..1_000 {
+            let locals = [later(round * 2_000, 0), later(round * 2_100, 0)];
+            for (own, other) in [(0, 1), (1, 0)] {
+                pair[own] = pair[own].after_round(locals[own], &[pair[other].report(locals[other])], false);
+            }
+            let error_ms = pair[0].unix_ms(locals[0]).unwrap() - locals[0].unix_ms;
+            assert!(error_ms.abs() <= 30_000, "{error_ms} ms in round {round}");
+        }
     }
 
     #[test]

@@ -142,7 +142,7 @@ pub enum Condition {
     StateDiffers {
         peer: String,
     },
-    /// A member is older than the previous release, or has not been heard since an upgrade from one. The cluster
+    /// A member is older than the previous release, or has been unreachable since it ran such a release. The cluster
     /// [refuses changes](../operating/upgrade.md#upgrade-an-older-cluster).
     ClusterFormatTooOld(String),
     /// The member cannot reach a majority of the voters.
@@ -160,7 +160,7 @@ pub enum Condition {
         address: String,
         peers: String,
     },
-    /// At least 30% of a peer's heartbeats are lost on one network. Replication uses a sound one if there is any.
+    /// At least 30% of a peer's heartbeats are lost on one network. Replication uses another network if it can.
     ClusterNetworkLossy {
         address: String,
         peer: String,
@@ -511,7 +511,7 @@ impl Condition {
             Self::ClocksConflict(text) => {
                 own("clocks_conflict", Warning, Nothing, text, "check NTP on all members")
             }
-            Self::ClockWrong(text) => own("clock_wrong", Note, Nothing, text, "check NTP"),
+            Self::ClockWrong(text) => own("clock_wrong", Note, Nothing, text, "check NTP on all members"),
             Self::ScheduleDiffers(text) => {
                 own("schedule_differs", Note, Nothing, text, "run the same release on all nodes")
             }
