@@ -175,7 +175,7 @@ fn zone_settings(file: &PolicyFile, zone: &Zone) -> [(&'static str, String); 3] 
 
 fn describe_services(file: &PolicyFile, zone: &Zone) -> String {
     let Some(services) = &zone.permitted_host_services else {
-        return "unset (all services permitted)".to_owned();
+        return "unset (ports permit all services, and tunnels none)".to_owned();
     };
     let describe_service = |service: &ZoneService| {
         let name = file.service_name(service.service_ref);

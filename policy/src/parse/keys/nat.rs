@@ -47,7 +47,7 @@ crate::table_keys! {
     }
 
     /// A `[[nat64]]` entry lets [IPv6 clients reach IPv4 servers](../operating/ipv6-only.md). Entries are
-    /// evaluated in file order, and the first match applies. A flow to a prefix that matches no entry is dropped.
+    /// evaluated in file order, and the first match applies. A flow to a prefix that matches no entry is refused.
     /// A policy can have up to 256 entries, with up to four different prefixes.
     pub(crate) const NAT64_KEYS {
         /// Name of the entry.

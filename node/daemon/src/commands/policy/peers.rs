@@ -7,8 +7,7 @@ use tidegate_policy::peer_records::{PeerRecords, PeerRefusal};
 use tidegate_rules::PublicKey;
 use tidegate_sync::cluster::{PolicyLog, Revision, RevisionSource, RevisionState};
 
-const ADMISSION_HELP: &str =
-    "to admit a key again, run `tidegate gateway add-peer NAME --public-key KEY --apply`";
+const ADMISSION_HELP: &str = "to admit a key again, run `tidegate gateway add-peer NAME --public-key KEY --apply`, and then repeat this command";
 
 /// Returns the records of revision `number`, or `None` if the cluster has never needed any. A revision that
 /// release 0.10.0 has committed may have none, and then inherits those of its predecessors. A rollback does not
