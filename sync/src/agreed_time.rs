@@ -213,12 +213,16 @@ impl AgreedTime {
             .max()
     }
 
-    /// Keeps a peer whose clock runs fast from taking the time ever further, because its time since boot gains too. A
-    /// time that is already further ahead stays, because then this node's clock has been set back.
+    /// Keeps a peer whose clock runs fast from taking the time ever further, because its time since boot gains too. The
+    /// limit stops only a time that creeps up to it, so that a node can catch up after a pause, or outlast a step of its clock.
     fn limit_lead(self, local: LocalClocks, unix_ms: i64) -> i64 {
         let limit_ms = local.unix_ms + LEAD_MAX_MS;
-        let applies = self.known_time(local).is_some_and(|own| own.unix_ms < limit_ms + READING_ERROR_MAX_MS);
-        if applies { unix_ms.min(limit_ms) } else { unix_ms }
+        let near_limit = limit_ms - WRONG_CLOCK_MS..limit_ms + READING_ERROR_MAX_MS;
+        if self.known_time(local).is_some_and(|own| near_limit.contains(&own.unix_ms)) {
+            unix_ms.min(limit_ms)
+        } else {
+            unix_ms
+        }
     }
 
     fn adopt(self, local: LocalClocks, time: KnownTime) -> AgreedTime {
@@ -508,6 +512,13 @@ mod tests {
             let error_ms = pair[0].unix_ms(locals[0]).unwrap() - locals[0].unix_ms;
             assert!(error_ms.abs() <= 30_000, "{error_ms} ms in round {round}");
         }
+    }
+
+    #[test]
+    fn paused_node_catches_up_with_its_only_peer() {
+        let (local, peer) = (clocks(-45_000), agreed(0, false).report(clocks(0)));
+        let time = agreed(-45_000, false).after_round(local, &[peer], false).unix_ms(local);
+        assert_eq!(time, Some(NOW));
     }
 
     #[test]
