@@ -153,7 +153,7 @@ impl ReplicaReader<'_> {
         next
     }
 
-    /// Like [`ShardState::scan_owned_sessions`], but also includes other nodes' sessions that this node logged at
+    /// Like [`Self::scan_owned_sessions`], but also includes other nodes' sessions that this node logged at
     /// sequence number `since_seq` or later. The peer being resynced may have missed those updates, and the
     /// owner may not have had them yet when it sent the session.
     pub fn scan_for_resync(
